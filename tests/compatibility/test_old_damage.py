@@ -79,6 +79,6 @@ def test_a_page_that_was_damaged_before_the_upgrade_is_noticed(data, repaired):
         node.start()
     assert_all_keys(data, whole, behind)
     wait_until(behind.is_ready, "n2 to have a store again", deadline_s=60)
-    assert "store.lmdb is damaged" in behind.daemon.log_text()
+    behind.daemon.wait_logged("store.lmdb is damaged")
     with raftkv.Client(behind.client_endpoint, timeout=20) as kv:
         assert kv.get("second", stale=True) == b"after the repair of n2"

@@ -60,7 +60,7 @@ def test_a_lease_that_nobody_keeps(ctl: Etcdctl, key: str) -> None:
         assert watch.lines(3) == ["PUT", key, "1"]
         assert watch.line(deadline_s=25) == "DELETE"
     assert ctl("get", key) == ""
-    wait_until(lambda: "already expired" in ctl("lease", "timetolive", lease), "the lease to be gone", deadline_s=5)
+    wait_until(lambda: "already expired" in ctl("lease", "timetolive", lease), "the lease to be gone")
 
 
 def test_lock(ctl: Etcdctl, key: str) -> None:

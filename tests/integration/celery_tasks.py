@@ -54,10 +54,12 @@ def third_time(self):
 
 
 @app.task
-def note(name, seconds=0.0):
-    """Notes when it begins, in order."""
+def note(name, seconds=0.0, until=None):
+    """Notes when it begins, in order. It ends after `seconds`, and not before the key `until` exists."""
     cluster().append(name, f"{os.getpid()} {time.time()}\n")
     time.sleep(seconds)
+    if until is not None:
+        cluster().wait(until, timeout=120)
     return name
 
 

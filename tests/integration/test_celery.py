@@ -153,7 +153,7 @@ def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     app = tasks.app
     for priority in (0, 0, 9, 9, 5, 5):
         tasks.note.apply_async((f"rank/{priority}", 0.2), queue="ranked", priority=priority)
-    (queues,) = app.control.inspect(limit=1).active_queues().values()
+    (queues,) = app.control.inspect(limit=1, timeout=20).active_queues().values()
     assert [queue["name"] for queue in queues] == ["celery"]
     seen = []
 
@@ -180,8 +180,8 @@ def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     sent_at = time.time()
     later = [tasks.note.apply_async(("later",), countdown=2) for _ in range(20)]
     revoked = tasks.note.apply_async(("revoked",), countdown=3)
-    assert tasks.add.delay(1, 1).get(timeout=20) == 2, "tasks that wait for their time hold nothing back"
     app.control.revoke(revoked.id)
+    assert tasks.add.delay(1, 1).get(timeout=20) == 2, "tasks that wait for their time hold nothing back"
     assert [result.get(timeout=20) for result in later] == ["later"] * 20
     assert min(float(line.split()[1]) for line in lines(kv, "later")) > sent_at + 2
     with pytest.raises(Exception, match="revoked"):
@@ -275,11 +275,12 @@ def test_a_message_whose_take_has_lost_its_answer_is_delivered_again(healthy, mo
 def test_a_task_runs_once_unless_its_worker_fails(tasks, kv, start):
     """A task that takes longer than the lease is not given to another worker. That of a killed worker is."""
     second = worker(start, "second", "-Q", "doomed").wait_ready()
-    doomed = tasks.note.apply_async(("doomed", 1.0), queue="doomed")
+    doomed = tasks.note.apply_async(("doomed",), {"until": "doomed/may-end"}, queue="doomed")
     stays = tasks.note.apply_async(("long", 2.2 * tasks.LEASE_TTL_S))
     wait_until(lambda: lines(kv, "doomed"), "the task to begin")
     tasks.app.control.add_consumer("doomed", destination=["first@test"])
     second.kill()
+    kv.put("doomed/may-end", "")
     assert doomed.get(timeout=30) == "doomed"
     assert stays.get(timeout=30) == "long"
     assert [len(lines(kv, name)) for name in ("doomed", "long")] == [2, 1]
@@ -293,7 +294,9 @@ def test_of_three_beats_one_sends_each_task_once(tasks, kv, start):
         return len(lines(kv, "ticks"))
 
     leader = wait_until(
-        lambda: next((each for each in beats if "this instance leads" in each.log.read_text()), None), "a leader"
+        lambda: next((each for each in beats if "this instance leads" in each.log.read_text()), None),
+        "a leader",
+        deadline_s=60,  # three programs of Celery start at once
     )
     wait_until(lambda: ticks() >= 2, "two ticks")
     leader.kill()

@@ -116,7 +116,7 @@ def test_a_container_that_is_short_of_memory(make_cluster, make_group):
     cluster.nodes[0].launcher += AS_IN_A_CONTAINER
     cluster.start()
     for node in cluster.nodes:
-        assert "memory limit: 160 MiB, no swap; the member is killed at the limit" in node.daemon.log_text()
+        node.daemon.wait_logged("memory limit: 160 MiB, no swap; the member is killed at the limit")
     leader = cluster.leader()
     group = groups[leader.name]
     left_bytes = MEMORY_BYTES - read_memory_used(str(group.folder))
@@ -151,13 +151,13 @@ def test_more_clients_than_memory(make_cluster, make_group):
     host, port = leader.client_endpoint.split(":")
     with contextlib.ExitStack() as clients, leader.connect() as connection:
         for _ in range(200):
-            if "short of memory" in leader.daemon.log_text():
+            # The log may be late, and further clients would then use up the reserve.
+            if "short of memory" in str(connection.status()["errors"]) + leader.daemon.log_text():
                 break
             for _ in range(50):
                 client = clients.enter_context(socket.create_connection((host, int(port))))
                 client.sendall(GREETING + START_OF_A_REQUEST)
-            connection.status()
-        assert "writes are refused, reads go on: this member is short of memory" in leader.daemon.log_text()
+        leader.daemon.wait_logged("writes are refused, reads go on: this member is short of memory")
         wait_until(lambda: cluster.current_leader() not in (None, leader), "another leader", seen=cluster.statuses)
         clients.close()
         wait_until(lambda: connection.status()["errors"] == [], "the shortage to end", seen=connection.status)
@@ -245,5 +245,5 @@ def test_a_tenth_of_a_core_causes_no_elections(make_cluster, make_group):
         )
     finally:
         load.kill()
-    assert "the CPU quota stopped this member in" in leader.daemon.log_text()
+    leader.daemon.wait_logged("the CPU quota stopped this member in")
     assert {status["term"] for status in cluster.statuses().values()} == {term}

@@ -113,7 +113,7 @@ def test_ports_deaths_data_and_ends(start_dev, first_port, tmp_path):
         assert (client, peer) == (f"127.0.0.1:{first_port + 2 * number}", f"127.0.0.1:{first_port + 2 * number + 1}")
         assert is_raftkv(pid)
     os.kill(dev.members[0][1], signal.SIGKILL)
-    wait_until(lambda: "n1" in dev.process.log_text(), "the death to be reported", seen=dev.process.log_text)
+    dev.process.wait_logged("n1")
     dev.put("kept", "over a restart")
     assert dev.end(signal.SIGINT) == 0
     again = start_dev("--data-dir", str(tmp_path / "data")).wait_ready()

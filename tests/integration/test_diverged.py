@@ -59,7 +59,7 @@ def wait_stopped(node: Node) -> tuple[int, str, str]:
 
 def wait_repaired(node: Node, cluster: Cluster) -> None:
     """It has noticed that it has diverged, and has what the others have."""
-    wait_until(lambda: "has diverged" in node.daemon.log_text(), "the member to notice it", deadline_s=NOTICES_S)
+    node.daemon.wait_logged("has diverged", deadline_s=NOTICES_S)
     node.wait_ready()
     cluster.wait_applied_equal()
     assert len({str(one.own_dump()) for one in cluster.nodes}) == 1
@@ -83,9 +83,7 @@ def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster):
     leader = cluster.leader()
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("key", "right")
-    wait_until(
-        lambda: agreed_everywhere(cluster), "all to know that they are one", deadline_s=10, seen=cluster.statuses
-    )
+    wait_until(lambda: agreed_everywhere(cluster), "all to know that they are one", seen=cluster.statuses)
     astray = cluster.others(leader)[0]
     assert astray.terminate() == 0
     go_astray(astray)
@@ -117,9 +115,7 @@ def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster):
         node.wait_ready()
         wait_until(lambda: all(member.voter for member in kv.members()), "n4 to vote", deadline_s=20)
         kv.put("key", "new")
-    wait_until(
-        lambda: agreed_everywhere(cluster), "all to know that they are one", deadline_s=10, seen=cluster.statuses
-    )
+    wait_until(lambda: agreed_everywhere(cluster), "all to know that they are one", seen=cluster.statuses)
 
 
 def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
@@ -140,7 +136,7 @@ def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
             move_leader(kv, astray.name)
     assert cluster.leader() is astray
     words = f"the store of member {other.name} differs"
-    wait_until(lambda: words in astray.daemon.log_text(), "the leader to say so", deadline_s=10)
+    astray.daemon.wait_logged(words)
     assert any(words in error for error in cluster.statuses()[astray.name]["errors"])
     assert metric(astray, "raftkv_digest_agreed_index") == 0
     assert astray.running and other.running

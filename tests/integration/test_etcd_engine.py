@@ -99,7 +99,7 @@ def test_a_wait_for_anything_below_a_prefix(kv):
     with kv.watch(prefix="news/") as watch:
         cancelled, waiting = (kv.start(lambda kv: kv.wait_prefix("news/", after=old, timeout=30)) for _ in range(2))
         with pytest.raises(DeadlineExceeded, match="news/"):
-            kv.wait_prefix("news/", after=old, timeout=0.3)
+            kv.wait_prefix("news/", after=old, timeout=3)  # its first read has to be answered in this time
         assert watch.poll(0) is None and watch.poll(0.05) is None
         assert cancelled.cancel()
         kv.put("news/new", "")

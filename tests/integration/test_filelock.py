@@ -28,8 +28,13 @@ TTL_S = 2.0
 @pytest.fixture
 def path(healthy, monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    monkeypatch.setattr(raftkv.FileLock, "ttl", TTL_S)
     return str(tmp_path / "x.lock")
+
+
+@pytest.fixture
+def short_ttl(monkeypatch):
+    """Only for tests that wait for the end of a lease: on a busy machine it can expire under its holder."""
+    monkeypatch.setattr(raftkv.FileLock, "ttl", TTL_S)
 
 
 def test_as_filelock_documents_it(path):
@@ -116,7 +121,7 @@ def test_a_child_does_not_hold_it(path):
         lock.hold.check()
 
 
-def test_a_killed_holder(path, kv):
+def test_a_killed_holder(path, kv, short_ttl):
     holder = fork()
     if holder == 0:
         with raftkv.FileLock(path):
@@ -145,7 +150,7 @@ def test_a_waiter_keeps_its_place(path, kv):
     waiter.join()
 
 
-def test_a_lost_lock(path, kv):
+def test_a_lost_lock(path, kv, short_ttl):
     lock = raftkv.FileLock(path)
     with pytest.raises(NotHeld):
         _ = lock.hold

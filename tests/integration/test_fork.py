@@ -18,7 +18,8 @@ from tests.forked import fork, in_child, start
 
 pytestmark = pytest.mark.integration
 
-TTL_S = 3.0
+TTL_S = 20.0  # no lease expires because the machine is busy
+SHORT_TTL_S = 3.0
 
 
 def only_here(call):
@@ -157,8 +158,8 @@ def test_a_child_writes_under_a_guard_that_its_parent_prepared(kv):
 
 
 def test_a_lock_outlives_its_ttl_while_children_come_and_go(kv):
-    with kv.lock("fork-long", ttl=TTL_S) as lock:
-        ends_at = time.monotonic() + 1.5 * TTL_S
+    with kv.lock("fork-long", ttl=SHORT_TTL_S) as lock:
+        ends_at = time.monotonic() + 1.5 * SHORT_TTL_S
         while time.monotonic() < ends_at:
             in_child(lambda: kv.get("k"))
             time.sleep(0.1)

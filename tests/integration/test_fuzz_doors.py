@@ -163,10 +163,9 @@ def test_damaged_conversations(victim, draw, conversation):
 @pytest.mark.parametrize("conversation", [native, grpc, gateway])
 def test_whole_conversations_are_understood(victim, draw, conversation):
     """The test of the test: undamaged, they do what they say."""
-    with victim.connect() as connection:
+    # The connection stays open: a member may drop the calls of a client that has left.
+    with victim.connect() as connection, victim.connect(hello=False) as talking:
         connection.put(b"fuzz/told", b"0")
         before = connection.status()["revision"]
-        answered = tell(victim.client_endpoint, conversation(draw))
-        wait_until(
-            lambda: connection.status()["revision"] > before, "its writes", deadline_s=5, seen=lambda: answered[:400]
-        )
+        talking.send_bytes(conversation(draw))
+        wait_until(lambda: connection.status()["revision"] > before, "its writes", seen=lambda: talking.finish()[:400])

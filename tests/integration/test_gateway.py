@@ -270,6 +270,7 @@ def test_each_message_of_a_stream_is_a_chunk_of_its_own(cluster):
     puts = [{"request_put": {"key": name, "value": b64(b"%d" % number)}} for number in range(2)]
     for put in puts:
         end.json("/v3/kv/txn", {"success": [put]})
+    cluster.wait_applied_equal()  # a follower may answer a write before it has applied it
     watch = {"create_request": {"key": name, "start_revision": str(revision)}}
     stream = Stream(end.endpoint, "/v3/watch", *[watch] * 20)
     messages = [json.loads(stream.chunk()) for _ in range(40)]
@@ -292,7 +293,7 @@ def test_watches_of_clients_that_went_away_are_gone(cluster):
     wait_until(lambda: watchers() == 5, "those of others to end", seen=watchers)
     for stream in streams:
         stream.close()
-    wait_until(lambda: watchers() == 0, "the watches to end", deadline_s=10, seen=watchers)
+    wait_until(lambda: watchers() == 0, "the watches to end", seen=watchers)
 
 
 def test_a_websocket(cluster):

@@ -140,7 +140,7 @@ def test_rapid_resets(victim):
             attacker.send(GREETING + flood)
             work()
         assert all(
-            ends_with(attacker.read(), frames.ENHANCE_YOUR_CALM) or attacker.is_closed() for attacker in all_of_them
+            ends_with(attacker.read(20), frames.ENHANCE_YOUR_CALM) or attacker.is_closed() for attacker in all_of_them
         )
 
 

@@ -179,7 +179,7 @@ def test_pings_in_silence_and_a_limit_that_is_set(make_cluster):
             wait_until(lambda sent=sent: acks() >= sent, f"the ack of ping {sent}", seen=lambda: bytes(heard))
         assert heard.count(ack) == 12
         assert not allowed.is_closed()
-        answer = refused_one.read()
+        answer = refused_one.read(seconds=20)  # until it is closed
     assert ends_with(answer, frames.ENHANCE_YOUR_CALM)
     assert b"too_many_pings" in answer
 
@@ -188,7 +188,7 @@ def test_a_member_that_leaves_says_so_twice(cluster):
     follower = next(node for node in cluster.nodes if node is not cluster.leader())
     with attackers(follower, 1) as (client,):
         client.send(GREETING)
-        client.read(seconds=0.2)
+        wait_until(lambda: frames.frame(frames.SETTINGS, frames.ACK, 0, b"") in client.read(seconds=0.2), "a greeting")
         assert follower.terminate() == 0
         heard = client.read(seconds=10)
     last_ids = []

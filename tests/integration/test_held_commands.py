@@ -115,7 +115,7 @@ def thing(kv):
 
 
 def wait_for_leftovers(worker):
-    wait_until(lambda: "waiting for processes that" in worker.log_text(), "the end of the shell", deadline_s=60)
+    worker.wait_logged("waiting for processes that", deadline_s=60)
 
 
 @pytest.mark.parametrize("verb", ["job", *long("lock", "semaphore", "elect", "queue", "pool", "barrier")])
@@ -313,9 +313,9 @@ def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(
         node.kill()
         (tmp_path / "done").touch()
         for worker in workers:
-            wait_until(lambda: "; still trying to" in worker.log_text(), "a failed report", deadline_s=60)  # noqa: B023
+            worker.wait_logged("; still trying to", deadline_s=60)
             worker.send(signal.SIGTERM)
-            wait_until(lambda: "a second signal ends" in worker.log_text(), "its answer to the signal")  # noqa: B023
+            worker.wait_logged("a second signal ends")
         hurried.send(signal.SIGTERM)
         assert hurried.wait_exit(30) == 143
         node.start()

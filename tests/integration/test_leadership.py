@@ -43,8 +43,8 @@ def test_the_preferred_member_gets_the_office_back(make_cluster):
         wait_leader(cluster, preferred)
         workload.wait_acknowledged(100)
         ledger = workload.stop()
-    said = [node.daemon.log_text() for node in cluster.others(preferred)]
-    assert any("transferring leadership to member n2: its priority is 10, that of this member 0" in log for log in said)
+    line = "transferring leadership to member n2: its priority is 10, that of this member 0"
+    wait_until(lambda: any(line in node.daemon.log_text() for node in cluster.others(preferred)), "the reason in a log")
     assert ledger.count(UNKNOWN) == 0, ledger.errors
     check_everywhere(cluster, ledger)
 
@@ -73,11 +73,11 @@ def test_a_leader_with_a_stalled_disk_hands_over_and_says_so(make_cluster):
             lambda: (leader.status() or {"errors": ["-"]})["errors"] == [], "the disk to be well", seen=leader.status
         )
         ledger = workload.stop()
+    leader.daemon.wait_logged("the stalled fsync completed")
     said = leader.daemon.log_text()
     for line in (
         r"an fsync of the log has not returned for .* s \(limit 0\.5 s\)",
         "transferring leadership: its disk is stalled",
-        "the stalled fsync completed",
     ):
         assert re.search(line, said), line
     # More than one when the first successor was too slow to take it over.

@@ -203,6 +203,21 @@ def read_all(connection, *, seconds=5.0):
     return answer
 
 
+def read_until(connections, text):
+    """Waits until the member has answered this text on one of the connections."""
+    answers = dict.fromkeys(connections, b"")
+
+    def has_arrived():
+        for connection in answers:
+            connection.setblocking(False)
+            with contextlib.suppress(ConnectionError, BlockingIOError):
+                while part := connection.recv(65_536):
+                    answers[connection] += part
+        return any(text in answer for answer in answers.values())
+
+    wait_until(has_arrived, f"the answer {text!r}")
+
+
 def is_closed(connection):
     """Whether the member takes nothing more."""
     try:
@@ -296,7 +311,7 @@ def _(node):
             with contextlib.suppress(ConnectionError):
                 for _ in range(1000):
                     connection.sendall(part * 100)
-            assert b"request_too_large" in read_all(connection)
+            read_until([connection], b"request_too_large")
 
 
 @row("request_bytes_max", "grpc", on="requests")
@@ -465,9 +480,8 @@ def _(node):
     """Leases with more keys end in several steps."""
     with node.connect() as connection:
         for lease in (71, 72, 73):
-            connection.call([commands.LEASE_GRANT, 0, lease, 1])
-            for number in range(2):
-                connection.call([PUT, 0, b"expires/%d/%d" % (lease, number), b"", lease, 0])
+            puts = [[PUT, 0, b"expires/%d/%d" % (lease, number), b"", lease, 0] for number in range(2)]
+            all_answered(connection, [[commands.LEASE_GRANT, 0, lease, 1], *puts])  # at once: the lease is short
         wait_until(lambda: not connection.call([RANGE, 0, b"expires/", b"expires0", *[0] * 8])[2], "all to end")
 
 
@@ -634,9 +648,13 @@ def _(node):
 def overloaded(node, requests, name):
     """All at once are too many, and each alone is not."""
     with node.connect() as connection:
-        answers = [connection.answer(number, timeout_s=20) for number in connection.send(*requests)]
-        refusals = [answer for answer in answers if answer[0] == commands.FAILED]
-        assert refusals
+
+        def refusals_of_a_burst():
+            answers = [connection.answer(number, timeout_s=20) for number in connection.send(*requests)]
+            return [answer for answer in answers if answer[0] == commands.FAILED]
+
+        # A member reads requests in slices of time. If it is descheduled in one, it rightly serves the whole burst.
+        refusals = wait_until(refusals_of_a_burst, f"a burst that exceeds {name}")
         assert all(answer[1] == "overloaded" and name in answer[3] for answer in refusals), refusals[0]
         connection.call(requests[0])
 
@@ -674,7 +692,7 @@ def _(node):
         # A member parses a connection's calls in slices of time, and answers between them. If it is descheduled in a
         # slice, fewer than 50 calls are in progress at once, and it rightly serves all. So the burst is repeated.
         wait_until(functools.partial(are_too_many, calls), f"a burst that exceeds {name}")
-        wait_until(lambda name=name: f"({name} is 50)" in node.daemon.log_text(), "the limit in the log")
+        node.daemon.wait_logged(f"({name} is 50)")
     assert call(node, "KV/Put", rpc.PutRequest(key=b"k"))[0] == "OK"
 
 
@@ -688,7 +706,14 @@ def _(node):
     """Calls that are begun and no more."""
     with raw(node) as connection:
         connection.sendall(GREETING + b"".join(head(2 * number + 1) for number in range(20)))
-        assert refused_streams(connection) == 10
+        counts = []
+
+        def has_all_refusals():
+            counts.append(refused_streams(connection))
+            return sum(counts) >= 10
+
+        wait_until(has_all_refusals, "ten streams to be refused", seen=lambda: counts)
+        assert sum(counts) == 10
 
 
 @row("http2_streams_total_max", "grpc", on="counts")
@@ -726,7 +751,7 @@ def _(node):
         for request, expected in requests.items():
             connection = stack.enter_context(raw(node))
             connection.sendall(request)
-            assert expected in read_all(connection)
+            read_until([connection], expected)
 
 
 @row("logins_pending_max", "native", on="logins")
@@ -812,7 +837,7 @@ def _(node):
             greedy.send(*[[GET, 0, b"large"]] * 8)
             wait_until(lambda: node.daemon.open_files_count() > open_before, "the connection")
             greedy.send_bytes(b"\xc1")
-            wait_until(lambda: node.daemon.open_files_count() <= open_before, "its end", deadline_s=10)
+            wait_until(lambda: node.daemon.open_files_count() <= open_before, "its end")
 
 
 HALF_REQUESTS = {
@@ -841,16 +866,11 @@ def half_requests(data):
         Those over the limit are told so. Others are served although all of them stay.
         """
         with contextlib.ExitStack() as stack:
-            answers = b""
-            for _ in range(2 * 2 * MIB // len(data) + 1):
-                connection = stack.enter_context(raw(node))
+            connections = [stack.enter_context(raw(node)) for _ in range(2 * 2 * MIB // len(data) + 1)]
+            for connection in connections:
                 with contextlib.suppress(ConnectionError):
                     connection.sendall(data)
-                answers += read_all(connection, seconds=0.05)
-            deadline_s = time.monotonic() + 5
-            while b"http2_partial_bytes_total_max" not in answers and time.monotonic() < deadline_s:
-                answers += read_all(connection, seconds=0.5)
-            assert b"http2_partial_bytes_total_max" in answers
+            read_until(connections, b"http2_partial_bytes_total_max")
             assert node.http_get("/livez")[0] == 200, "a member is not restarted because of its clients"
             node.bounded()
             wait_until(lambda: takes_a_large_put(node), "room")
@@ -869,16 +889,14 @@ def _(node):
     part = b"\0" + MIB.to_bytes(4, "big") + bytes(300_000)
     begun = b"".join(head(2 * number + 1) + body(2 * number + 1, part, 0) for number in range(8))
     with contextlib.ExitStack() as stack:
-        answers = b""
-        for _ in range(3):
-            connection = stack.enter_context(raw(node))
+        connections = [stack.enter_context(raw(node)) for _ in range(3)]
+        for connection in connections:
             connection.sendall(GREETING + begun)
-            answers += read_all(connection, seconds=0.3)
+        read_until(connections, b"too many requests")
+        node.daemon.wait_logged("http2_partial_bytes_max")
+        node.daemon.wait_logged("http2_partial_bytes_total_max")
         node.bounded()
         wait_until(lambda: takes_a_large_put(node), "room")
-    assert b"too many requests" in answers
-    assert "http2_partial_bytes_max" in node.daemon.log_text()
-    assert "http2_partial_bytes_total_max" in node.daemon.log_text()
 
 
 @row("gzip_bytes_per_second_max", "grpc", on="buffers")
@@ -888,9 +906,8 @@ def _(node):
     calls = b"".join(head(2 * n + 1, **{"grpc-encoding": b"gzip"}) + body(2 * n + 1, message) for n in range(20))
     with raw(node) as connection:
         connection.sendall(GREETING + calls)
-        answers = read_all(connection, seconds=1)
-    assert b"too many requests" in answers
-    assert "gzip_bytes_per_second_max" in node.daemon.log_text()
+        read_until([connection], b"too many requests")
+    node.daemon.wait_logged("gzip_bytes_per_second_max")
 
 
 # Between members.

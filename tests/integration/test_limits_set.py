@@ -14,7 +14,6 @@ from raftkv.common.limits import MIB
 from raftkv.errors import KeyTooLarge, PermissionDenied, RequestTooLarge, TooManyOperations, ValueTooLarge
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -50,7 +49,7 @@ def test_limits_change_for_a_connected_client(make_cluster):
     assert rows["quota_bytes"]["scope"] == "member"
     advice = "run `raftkv limits set txn_operations_max=200`"
     assert advice in run(cluster, "doctor").stdout
-    wait_until(lambda: advice in cluster.nodes[0].log_path.read_text(), "the warning")
+    cluster.nodes[0].daemon.wait_logged(advice)
 
 
 @pytest.mark.long

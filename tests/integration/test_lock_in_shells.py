@@ -184,11 +184,12 @@ def test_two_locks_in_the_background_of_a_script(shell, tmp_path):
 
 
 @pytest.mark.parametrize("shape", ["sh -c '{}; true'", "sh -c 'setsid {} & wait'"])
-def test_all_that_a_command_started_ends_when_the_holder_is_killed(start, shape, sleep):
-    process = start(*RAFTKV, "lock", "killed", "--ttl", "3", "--", "bash", "-c", shape.format(sleep))
+def test_all_that_a_command_started_ends_when_the_holder_is_killed(start, kv, shape, sleep):
+    process = start(*RAFTKV, "lock", sleep, "--ttl", "20", "--", "bash", "-c", shape.format(sleep))
     wait_until(lambda: is_running(sleep), "the command to run")
     process.kill()
-    wait_until(lambda: not pids_of(sleep), "the command to end", deadline_s=3)  # the lease lasts that long
+    wait_until(lambda: not pids_of(sleep), "the command to end")
+    assert is_held(kv, sleep), "it has ended before the lease"
 
 
 def test_a_service_manager_signals_all_processes_at_once(start, kv, tmp_path):

@@ -20,7 +20,7 @@ def test_all_members_get_ready_to_list_a_long_range_also_after_a_restart(cluster
             assert connection.call(oldest)[0] == OK
     line = f"ready to list the {LONG_RANGE_KEYS} keys from b'long/' on"
     stays, restarts = cluster.followers()
-    wait_until(lambda: line in stays.daemon.log_text(), "a follower to read the range", deadline_s=40)
+    stays.daemon.wait_logged(line, deadline_s=40)
     assert "short/" not in stays.daemon.log_text()
     restarts.terminate()
     before = restarts.daemon.log_text()

@@ -73,7 +73,7 @@ def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(ma
             kv.put(f"k{number}", b"v" * 1000)
     node = join(cluster, "n4")
     wait_voters(cluster, "n1", "n2", "n3", "n4")
-    assert "installed a snapshot" in node.daemon.log_text()
+    node.daemon.wait_logged("installed a snapshot")
     node.kill()
     node.start()
     node.wait_ready()
@@ -156,13 +156,13 @@ def test_refusals_change_nothing(cluster, closed_address):
         with pytest.raises(MembershipRefused, match="member n8 cannot get a vote"):
             kv.member_promote("n8")
         kv.member_remove("n8")
-        wait_until(lambda: kv.members() == before, "everything to be as it was", deadline_s=5)
+        wait_until(lambda: kv.members() == before, "everything to be as it was")
         before = kv.members()
         logged = len(leader.daemon.log_text())  # connections also end while a cluster starts
         followers[0].kill()
         # The last two are what the leader sees if data was not read yet, or if it writes before it reads.
         ended = re.compile("the peer closed the connection|Connection reset by peer|Broken pipe")
-        wait_until(lambda: ended.search(leader.daemon.log_text(), logged), "its end to be seen", deadline_s=10)
+        wait_until(lambda: ended.search(leader.daemon.log_text(), logged), "its end to be seen")
         with pytest.raises(MembershipRefused, match=r"would lose its quorum: of 2 voters member n\d would not answer"):
             kv.member_change(demote=[followers[1].name])
         assert kv.members() == before
@@ -183,7 +183,6 @@ def test_a_member_moves_to_another_address_by_restarting_there(healthy, closed_a
         wait_until(
             lambda: {member.name: member.peer_address for member in kv.members()}[moved.name] == other.peer_endpoint,
             "the log to know the new address",
-            deadline_s=10,
         )
         kv.put("x", "y")
     cluster.wait_applied_equal()
@@ -253,5 +252,5 @@ def test_one_that_nobody_answers_waits_and_ends_when_it_is_told_to(make_cluster,
     cluster = make_cluster()
     node = cluster.add_node("n4", join=closed_address)
     node.start()
-    wait_until(lambda: "cannot join yet" in node.daemon.log_text(), "it to say what it waits for", deadline_s=15)
+    node.daemon.wait_logged("cannot join yet")
     assert node.terminate() == 0

@@ -69,10 +69,6 @@ def command(cluster: Cluster, *words: str) -> str:
     return done.stdout.decode()
 
 
-def wait_logged(node: Node, text: str) -> None:
-    wait_until(lambda: text in node.daemon.log_text(), f"{node.name} to say {text!r}", deadline_s=20)
-
-
 def wait_not_ready(node: Node, reason: str) -> None:
     def is_said():
         status, text = node.http_get("/readyz")
@@ -107,7 +103,7 @@ def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_clu
         kv.put("kept", "1")
     lose_disk(lost)
     lost.start()
-    wait_logged(lost, f"raftkv member remove {lost.name}")
+    lost.daemon.wait_logged(f"raftkv member remove {lost.name}")
     assert lost.status() is None, "it serves nobody, and votes for nobody"
     assert lost.http_get("/livez")[0] == 200
     wait_not_ready(lost, f"raftkv member remove {lost.name}")
@@ -139,8 +135,8 @@ def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster):
         node.start()
     for node in others:
         node.wait_ready()
-    wait_logged(first, "joins as a new one")
-    wait_logged(first, "raftkv member remove n1")
+    first.daemon.wait_logged("joins as a new one")
+    first.daemon.wait_logged("raftkv member remove n1")
     command(cluster, "member", "remove", "n1")
     first.wait_ready()
     wait_voters(cluster, "n1", "n2", "n3")
@@ -155,7 +151,7 @@ def test_a_cluster_is_founded_when_its_last_member_comes(make_cluster):
         node.flags["join"] = first.client_endpoint
     first.start()
     second.start()
-    wait_logged(first, "--found-without")  # after several election timeouts
+    first.daemon.wait_logged("--found-without")  # after several election timeouts
     for node in (first, second):
         wait_not_ready(node, "It waits for n3 at")
         assert node.http_get("/livez")[0] == 200

@@ -77,15 +77,15 @@ def test_the_command_line(run):
 
 
 def test_a_command_that_holds_a_lock(run):
-    def hold(text):
-        return run("raftkv", "lock", "merge", "--ttl", "2", "--", sys.executable, "-c", text)
+    def hold(text, ttl="60"):
+        return run("raftkv", "lock", "merge", "--ttl", ttl, "--", sys.executable, "-c", text)
 
     assert hold("import os; print(os.environ['RAFTKV_LOCK_NAME'])") == (0, "merge\n", "")
     assert hold("import sys; sys.exit(7)") == (7, "", "")
     # It ends the lock that it runs under.
     revoke = "import os, raftkv, time; kv = raftkv.Client(); kv.delete(os.environ['RAFTKV_LOCK_KEY']); "
     revoke += "[kv.lease_revoke(lease) for lease in kv.leases()]; time.sleep(50)"
-    code, _, error = hold(revoke)
+    code, _, error = hold(revoke, ttl="3")
     assert (code, "lock_lost" in error) == (1, True)
 
 

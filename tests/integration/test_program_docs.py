@@ -52,7 +52,7 @@ def test_the_worker(healthy, tmp_path):
 
 def test_the_asyncio_program(healthy, tmp_path):
     with raftkv.Client(healthy.endpoints) as kv, started("scheduler.py", healthy, tmp_path) as scheduler:
-        wait_until(lambda: "planned" in scheduler.log_text(), "the program to lead")
+        scheduler.wait_logged("planned")
         leader = kv.election("scheduler").leader()
         assert leader is not None
         assert leader.value == b"host-a"

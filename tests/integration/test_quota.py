@@ -36,7 +36,7 @@ def test_the_quota_refuses_and_deleting_and_compacting_make_room(make_cluster):
         assert "ALARM NOSPACE" in cluster.nodes[0].http_get("/health")[1]
         assert any("over the quota" in error for row in kv.status() for error in row["errors"])
         for node in cluster.nodes:  # members that lag hear of it later
-            wait_until(lambda: "the store is over its quota on " in node.daemon.log_text(), "a line in its log")  # noqa: B023 - used at once
+            node.daemon.wait_logged("the store is over its quota on ")
         with pytest.raises(NoSpace):
             kv.increment("counter")
         for number in range(kv.range("k", "l", count_only=True).count):
@@ -52,9 +52,9 @@ def test_the_quota_refuses_and_deleting_and_compacting_make_room(make_cluster):
             return True
 
         wait_until(writes_again, "the alarm to end by itself", deadline_s=30, seen=lambda: kv.status()[0]["errors"])
-        wait_until(lambda: cluster.nodes[0].http_get("/health")[0] == 200, "health", deadline_s=10)
+        wait_until(lambda: cluster.nodes[0].http_get("/health")[0] == 200, "health")
         for node in cluster.nodes:
-            wait_until(lambda: "within its quota again" in node.daemon.log_text(), "a line in its log")  # noqa: B023 - used at once
+            node.daemon.wait_logged("within its quota again")
     cluster.wait_applied_equal()
 
 
@@ -91,6 +91,7 @@ def test_history_gives_way_and_only_root_learns_whose_it_is(make_cluster):
     def doctor(user: str, *words: str) -> str:
         return run_raftkv("--endpoints", cluster.endpoints, "--user", f"{user}:pw", "doctor", *words).stdout.decode()
 
+    cluster.nodes[0].daemon.wait_logged("history was shortened")
     everything = json.loads(doctor("root", "--usage", "-o", "json"))
     assert (everything["prefixes"][0]["prefix"], everything["writers"][0]["user"]) == ("ann/", "ann")
     findings = doctor("bob")
@@ -98,4 +99,3 @@ def test_history_gives_way_and_only_root_learns_whose_it_is(make_cluster):
     assert "your prefixes: bob/" in findings
     assert "ann" not in findings
     assert "ann/" not in cluster.nodes[0].http_get("/metrics")[1]
-    wait_until(lambda: "history was shortened" in cluster.nodes[0].daemon.log_text(), "a line in its log")

@@ -118,7 +118,7 @@ def test_the_command_line(healthy, kv, start):
         with pytest.raises(LockLost):
             grant.release()
     assert raftkv_(healthy, "pool", "why", "all")[0] == 3
-    assert raftkv_(healthy, "pool", "set", "cli", "gpu=1,mem=1", "--max-run", "0.5")[0] == 0
+    assert raftkv_(healthy, "pool", "set", "cli", "gpu=1,mem=1", "--max-run", "2")[0] == 0  # sh needs time to start
     ended = raftkv_(healthy, "pool", "set", "cli", "--notice", "0.2")
     assert ended[0] == 0
     stubborn = ("sh", "-c", "trap '' TERM; sleep 60 & wait; sleep 60")
@@ -147,22 +147,25 @@ def test_machines_on_the_command_line(healthy):
 
 
 STUBBORN = """
-import signal, sys, time
-signal.signal(signal.SIGTERM, lambda *_: print(sys.argv[1], "told", flush=True))
+import os, signal, sys, time
+def say(text):  # in one piece, because a signal can arrive between the parts that print writes
+    os.write(1, f"{sys.argv[1]} {text}\\n".encode())
+signal.signal(signal.SIGTERM, lambda *_: say("told"))
 while True:
-    print(sys.argv[1], time.monotonic(), flush=True)
+    say(time.monotonic())
     time.sleep(0.02)
 """
 
 
-@pytest.mark.parametrize("notice", [1.5, 0], ids=["notice", "no notice"])
-def test_after_the_longest_run_a_machine_has_one_command(kv, start, notice):
+# Without a notice, the command has less than a quarter of max_run between the signal and its end.
+@pytest.mark.parametrize(("notice", "max_run"), [(1.5, 2), (0, 4)], ids=["notice", "no notice"])
+def test_after_the_longest_run_a_machine_has_one_command(kv, start, notice, max_run):
     """A command that goes on is killed before the next one starts, and it is told in time in any case."""
     pool = kv.pool("one-machine")
-    pool.create({"machine": 1}, max_run=2, grace=notice)
-    words = (*RAFTKV, "pool", "acquire", "one-machine", "machine=1", "--", sys.executable, "-c", STUBBORN)
+    pool.create({"machine": 1}, max_run=max_run, grace=notice)
+    words = (*RAFTKV, "pool", "acquire", "one-machine", "machine=1", "--", sys.executable, "-S", "-c", STUBBORN)
     first = start(*words, "first")
-    wait_until(lambda: "first" in first.log_text(), "the first command to run")
+    first.wait_logged("first")
     second = start(*words, "second")
     assert first.wait_exit(30) == second.wait_exit(30) == 1
     assert "lock_lost" in first.log_text()

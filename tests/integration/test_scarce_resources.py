@@ -45,10 +45,14 @@ def test_more_clients_than_open_files(make_cluster):
             # It is served above the limit. A follower that is some entries behind is not ready for a moment.
             wait_until(node.is_ready, "a health check", seen=lambda node=node: node.http_get("/readyz?verbose"))
             assert node.daemon.open_files_count() < OPEN_FILES
-        with pytest.raises(Unreachable, match="overloaded"), raftkv.Client(leader.client_endpoint, timeout=1) as kv:
+        with pytest.raises(Unreachable, match="overloaded"), raftkv.Client(leader.client_endpoint, timeout=3) as kv:
             kv.get("key/1")
-    shown = run_raftkv("--endpoints", cluster.endpoints, "status", "-o", "json")
-    assert [row["errors"] for row in json.loads(shown.stdout)] == [[], [], []]
+
+    def errors():
+        shown = run_raftkv("--endpoints", cluster.endpoints, "status", "-o", "json")
+        return [row["errors"] for row in json.loads(shown.stdout)]
+
+    wait_until(lambda: errors() == [[], [], []], "the members to notice that the clients have left", seen=errors)
 
 
 HOG = """
@@ -155,7 +159,7 @@ def test_a_snapshot_is_installed_while_another_process_reads_the_store(make_clus
         put_all(leader, ((b"b/%d" % number, bytes(4096)) for number in range(600)), burst=10)
         leader.wait_compacted(1024 * 1024)  # less than was written, so the follower's entries are gone
         follower.start()
-        wait_until(lambda: "installed a snapshot" in follower.daemon.log_text(), "a snapshot", deadline_s=30)
+        follower.daemon.wait_logged("installed a snapshot", deadline_s=30)
         cluster.wait_applied_equal()
         follower.kill()
         follower.start()

@@ -60,7 +60,7 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
         connection.put(b"later", b"1")
     victim.start()
     victim.wait_ready()
-    assert "store.lmdb is damaged" in victim.daemon.log_text(), victim.daemon.log_text()
+    victim.daemon.wait_logged("store.lmdb is damaged")
     assert (victim.data_directory / "damaged" / "store.lmdb").exists()
     cluster.wait_applied_equal()
     assert victim.own_dump() == leader.own_dump()
@@ -106,7 +106,7 @@ def test_a_store_is_damaged_while_the_member_runs(cluster, role):
     # The member may notice it before the client has connected.
     with pytest.raises((OSError, ConnectionEnded, RaftKVError)), victim.connect() as connection:
         connection.dump(serializable=True)
-    wait_until(lambda: "repairs itself" in process.log_text(), "the damage to be noticed", seen=process.log_text)
+    process.wait_logged("repairs itself")
     victim.wait_ready()
     assert process.exit_code is None, "for a supervisor it never ended"
     cluster.wait_applied_equal()
@@ -125,7 +125,7 @@ def test_a_flipped_bit_in_the_log_is_flipped_back(cluster):
         flip_bit(*find_in_log(victim.data_directory, needle))
         victim.start()
         victim.wait_ready()
-        assert "flipped a bit of the log back, in 1 records" in victim.daemon.log_text()
+        victim.daemon.wait_logged("flipped a bit of the log back, in 1 records")
     cluster.wait_applied_equal()
 
 
@@ -142,7 +142,7 @@ def test_a_damaged_log_is_filled_up_by_the_others(make_cluster, needle):
     victim.kill()
     damage(*find_in_log(victim.data_directory, needle))
     victim.start()
-    wait_until(lambda: "does not vote" in victim.daemon.log_text(), "the damage", seen=victim.daemon.log_text)
+    victim.daemon.wait_logged("does not vote")
     victim.wait_ready()
     cluster.wait_applied_equal()
     wait_until((victim.data_directory / "damaged" / "wal").exists, "the damaged log to be kept")
@@ -232,7 +232,8 @@ def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
         assert node.terminate() == 0
         damage(*find_in_log(node.data_directory, b"needle-%d-" % number))
     cluster.start()
-    assert all("Nothing is lost" in node.daemon.log_text() for node in cluster.nodes)
+    for node in cluster.nodes:
+        node.daemon.wait_logged("Nothing is lost")
     with cluster.leader().connect() as connection:
         connection.put(b"after", b"1")
         assert connection.get(b"needle/19") == b"needle-19-" * 20

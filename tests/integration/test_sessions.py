@@ -93,7 +93,7 @@ def test_resent_to_a_leader_that_came_by_snapshot(make_cluster):
     follower.start()
     follower.wait_ready()
     cluster.wait_applied_equal()
-    assert "installed a snapshot" in follower.daemon.log_text()
+    follower.daemon.wait_logged("installed a snapshot")
     # It has the snapshot before its leader hears of that, and is refused until then.
     wait_until(lambda: moved(leader, follower), "the leader to move")
     wait_until(lambda: cluster.current_leader() is follower, "the follower to lead")

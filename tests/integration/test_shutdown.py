@@ -87,7 +87,7 @@ def test_second_sigterm_ends_at_once(cluster):
             follower.pause()
         connection.send([commands.PUT, 0, b"pending", b"x", 0, 0])
         leader.daemon.send(signal.SIGTERM)
-        wait_until(lambda: "SIGTERM: shutting down" in leader.daemon.log_text(), "the first one to be heard")
+        leader.daemon.wait_logged("SIGTERM: shutting down")
         leader.daemon.send(signal.SIGTERM)
         leader.daemon.wait_exit(EXIT_MAX_S)
         assert "second signal SIGTERM: exiting at once" in leader.daemon.log_text()
@@ -162,7 +162,6 @@ def asked_log_level(node: Node) -> str:
     line = wait_until(
         lambda: LOG_LEVEL_LINE.search(node.daemon.log_text(), logged_before),
         "the new log level to be said",
-        deadline_s=5,
         seen=lambda: node.daemon.log_text()[-500:],
     )
     return line.group(1).lower()

@@ -247,7 +247,7 @@ def test_follower_returns_by_snapshot_while_the_leader_serves(small):
         ledger = workload.stop()
     assert small.leader() is leader
     check_everywhere(small, ledger)
-    assert came_back_by_snapshot(follower)
+    follower.daemon.wait_logged("installed a snapshot")
 
     for node in small.nodes:
         node.kill()
@@ -268,7 +268,7 @@ def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster):
     write_bulk(leader, b"bulk")
     leader.wait_compacted(MIB)
     follower.start()
-    wait_until(lambda: "receiving a snapshot" in follower.daemon.log_text(), "a snapshot to arrive")
+    follower.daemon.wait_logged("receiving a snapshot")
     for node in (follower, leader):
         node.kill()
     assert not came_back_by_snapshot(follower)

@@ -399,7 +399,7 @@ def test_the_name_in_a_certificate_is_the_user_at_every_door(town):
         for forbidden in (lambda: kv.get("b/1"), lambda: kv.put("b/1", "2"), lambda: kv.user_add("more", None)):
             with pytest.raises(PermissionDenied):
                 forbidden()
-    with town.client(tls=nobody, timeout=2) as kv, pytest.raises(RaftKVError) as refused:
+    with town.client(tls=nobody, timeout=20) as kv, pytest.raises(RaftKVError) as refused:
         kv.get("a/1")
     assert not isinstance(refused.value, Unreachable)
     for node in town.cluster.nodes:

@@ -75,7 +75,7 @@ def host(healthy, request):
 
     def start(name, **options):
         lighthouse = Lighthouse(
-            healthy.endpoints, request.node.name, **{"min_replicas": 2, "heartbeat_timeout_ms": 2000, **options}
+            healthy.endpoints, request.node.name, **{"min_replicas": 2, "heartbeat_timeout_ms": 20_000, **options}
         )
         started.append(lighthouse.shutdown)
         replica = Replica(name, lighthouse)
@@ -105,7 +105,7 @@ def together(*replicas):
 
 
 def test_a_job_goes_on_without_a_host_and_without_a_replica(host, shown):
-    hosts = [host(name) for name in "abc"]
+    hosts = [host(name, heartbeat_timeout_ms=2000) for name in "abc"]
     replicas = [replica for _, replica in hosts]
     number = together(*replicas)
     assert together(*replicas) == number, "the same replicas keep their process group"

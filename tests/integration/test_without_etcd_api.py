@@ -22,7 +22,7 @@ def test_a_missing_package_costs_only_the_api_of_etcd(make_cluster, tmp_path, pa
     (node,) = cluster.nodes
     browser = Browser(node)
     warning = f"etcd's API is not served: {named} is not installed; pip install 'raftkv[server]'"
-    assert node.daemon.log_text().count(warning) == 1
+    node.daemon.wait_logged(warning)
     assert browser.ask("/v3/kv/range", {"key": "aw=="})[0] == 404
 
     with raftkv.Client(cluster.endpoints, timeout=20) as kv:
@@ -39,4 +39,5 @@ def test_a_missing_package_costs_only_the_api_of_etcd(make_cluster, tmp_path, pa
     assert b"grpc_server_started_total" not in metrics
 
     assert node.terminate() == 0
+    assert node.daemon.log_text().count(warning) == 1
     assert "Traceback" not in node.daemon.log_text()

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Mapping
 
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from raftkv_jepsen.machines.waiting import DEADLINE_S, wait_until
 
 READY_DEADLINE_S = 30.0
-HTTP_TIMEOUT_S = 2.0
+HTTP_TIMEOUT_S = 2.0  # of polls, which are repeated, and which also ask members that are cut off
 
 
 @dataclass
@@ -110,7 +110,7 @@ class Node:
         """A raw connection to this member, as `login` if there is one."""
         return NativeConnection(self.client_endpoint, **{"login": self.login, **options})
 
-    def http_get(self, path: str, timeout_s: float = HTTP_TIMEOUT_S) -> tuple[int, str]:
+    def http_get(self, path: str, timeout_s: float = DEADLINE_S) -> tuple[int, str]:
         """Status and body; status 0 when the member cannot be reached."""
         connection = http.client.HTTPConnection(self.client_endpoint, timeout=timeout_s)
         try:
@@ -131,7 +131,10 @@ class Node:
     def wait_ready(self, deadline_s: float = READY_DEADLINE_S) -> None:
         """Waits for /readyz."""
         wait_until(
-            self.is_ready, f"{self.name} to be ready", deadline_s=deadline_s, seen=lambda: self.http_get("/readyz")
+            self.is_ready,
+            f"{self.name} to be ready",
+            deadline_s=deadline_s,
+            seen=lambda: self.http_get("/readyz", HTTP_TIMEOUT_S),
         )
 
     def status(self) -> dict[str, Any] | None:
@@ -165,6 +168,5 @@ class Node:
         wait_until(
             lambda: self.log_bytes() < bytes_max,
             "the log to be compacted",
-            deadline_s=10,
             seen=lambda: self.log_bytes(),
         )

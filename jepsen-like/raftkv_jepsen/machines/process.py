@@ -15,6 +15,7 @@ from typing import IO, Mapping, Sequence
 
 import raftkv
 from raftkv_jepsen.machines.fork_server import PROGRAM, ForkedProcess, ForkServer
+from raftkv_jepsen.machines.waiting import DEADLINE_S, wait_until
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 HARNESS_PATH = REPOSITORY / "jepsen-like"
@@ -78,6 +79,18 @@ class Process:
         with self.log_path.open("rb") as log:
             log.seek(self.log_start_bytes)
             return log.read().decode(errors="replace")
+
+    def wait_logged(self, text: str, deadline_s: float = DEADLINE_S) -> None:
+        """Waits until `text` is in its log. Raises AssertionError at the deadline.
+
+        A member writes its log from a thread, so a line can appear after the answer that it belongs to.
+        """
+        wait_until(
+            lambda: text in self.log_text(),
+            f"{text!r} in {self.log_path.name}",
+            deadline_s=deadline_s,
+            seen=lambda: (self.exit_code, self.log_text()[-LOG_TAIL_BYTES:]),
+        )
 
     def resident_bytes(self) -> int:
         """Resident memory, from /proc."""

@@ -10,7 +10,7 @@ from random import Random
 from typing import Callable, Final
 
 from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, all_trees, changed_pages, read_meta
-from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.node import HTTP_TIMEOUT_S, Node
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
 from raftkv_jepsen.nemesis.membership import replace
@@ -141,7 +141,11 @@ def _damaging(damage: Callable[[NemesisContext, Node], str]) -> Callable[[Nemesi
         node.terminate()
         detail = f"{node.name}: {damage(context, node)}"
         node.start()
-        wait_until(lambda: not node.running or node.http_get("/livez")[0] == 200, "a verdict", deadline_s=VERDICT_S)
+        wait_until(
+            lambda: not node.running or node.http_get("/livez", HTTP_TIMEOUT_S)[0] == 200,
+            "a verdict",
+            deadline_s=VERDICT_S,
+        )
         if node.running:
             return Injection(f"{detail}: unharmed", lambda: context.start(node))
         words = " ".join(node.daemon.log_text().strip().splitlines()[-1:])

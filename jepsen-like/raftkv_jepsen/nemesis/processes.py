@@ -6,7 +6,7 @@ import time
 from http import HTTPStatus
 from typing import Final
 
-from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.node import HTTP_TIMEOUT_S, Node
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext, NoFreeNode
 
@@ -76,7 +76,7 @@ def kill_in_snapshot(context: NemesisContext) -> Injection:
     context.start(receiver)
 
     def on_the_way() -> bool:
-        status, text = receiver.http_get("/metrics")
+        status, text = receiver.http_get("/metrics", HTTP_TIMEOUT_S)
         found = RECEIVED.search(text) if status == HTTPStatus.OK else None
         return found is not None and float(found[1]) > 0
 

@@ -25,7 +25,7 @@ def main(dying_rank: int, marker: str, steps: int) -> None:
                 file.write("died")
             os._exit(17)
         time.sleep(0.05)  # a step of work
-    print(f"rank {rank} has finished", flush=True)
+    sys.stdout.write(f"rank {rank} has finished\n")  # in one piece: the agent writes to the same file
     dist.destroy_process_group()
     os._exit(0)  # a thread of gloo's may abort the interpreter's exit (pytorch#190489)
 
