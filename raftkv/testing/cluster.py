@@ -639,7 +639,7 @@ class _MemoryWatches(Watches):
                     self._cancels[watch] = cluster.watch(watch.state, _Sink(self._line, partial(self._take, watch)))
             elif watch.lost_at is None:
                 watch.lost_at = cluster.now_s
-            elif cluster.now_s - watch.lost_at > watch.reconnect_timeout_s:
+            elif watch.is_lost_too_long(cluster.now_s):
                 raise _unserved_error(watch.reconnect_timeout_s)
         except RaftKVError as error:
             watch.fail(error)

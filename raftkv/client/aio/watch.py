@@ -186,6 +186,10 @@ class Feed:
         """The request for the next member."""
         return self.state.command()
 
+    def is_lost_too_long(self, now: float) -> bool:
+        """Whether its reconnect timeout has passed. That does not limit its start, which has a timeout of its own."""
+        return self.state.began and self.lost_at is not None and now - self.lost_at > self.reconnect_timeout_s
+
     def receive(self, answer: Answer) -> None:
         """Raises the error that ends the watch, or that makes it continue on another member."""
         batches = self.state.receive(answer)
@@ -400,7 +404,7 @@ class AsyncWatches(Watches):
         fatal = selector.on_failed(address, now, error)
         for watch in list(self._watches):
             watch.lost_at = now if watch.lost_at is None else watch.lost_at
-            if fatal is not None or now - watch.lost_at > watch.reconnect_timeout_s:
+            if fatal is not None or watch.is_lost_too_long(now):
                 del self._watches[watch]
                 watch.fail(fatal or error)
 

@@ -64,7 +64,7 @@ class EtcdWatches(Watches):
             except (grpc.RpcError, RaftKVError) as cause:
                 self._last_error, pause_s = retry.on_failed(address, cause)
             watch.lost_at = watch.lost_at or loop.time()
-            if pause_s is None or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
+            if pause_s is None or watch.is_lost_too_long(loop.time()):
                 self._tasks.pop(watch, None)
                 watch.fail(self._last_error)
                 return

@@ -155,6 +155,20 @@ async def test_a_watch_that_no_member_serves_raises_the_reason(cluster, open_cli
     assert told_so.value.code == "no_quorum"
 
 
+async def test_the_start_of_a_watch_is_not_limited_by_its_reconnect_timeout(cluster, open_client):
+    kv = open_client(cluster.endpoints, timeout=30)
+    modes = [member.mode for member in cluster.members]
+    for member in cluster.members:
+        member.mode = member.no_quorum()
+    watch = kv.watch("k", reconnect_timeout=1e-9)
+    starting = asyncio.create_task(watch.started())
+    await eventually(lambda: starting.done() or sum(len(member.requests) for member in cluster.members) > 1)
+    for member, mode in zip(cluster.members, modes, strict=True):
+        member.mode = mode
+    await starting
+    await watch.close()
+
+
 @pytest.mark.parametrize("name", ["reconnect_timeout", "patience"])
 async def test_a_watch_without_a_member_ends_in_time(cluster, open_client, name):
     kv = open_client(cluster.endpoints, timeout=3.0, attempt_timeout=0.1)
