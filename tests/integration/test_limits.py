@@ -887,14 +887,15 @@ for name, data in HALF_REQUESTS.items():
 def _(node):
     """Calls whose messages never end."""
     part = b"\0" + MIB.to_bytes(4, "big") + bytes(300_000)
-    begun = b"".join(head(2 * number + 1) + body(2 * number + 1, part, 0) for number in range(8))
+    begun = [head(2 * number + 1) + body(2 * number + 1, part, 0) for number in range(8)]
     with contextlib.ExitStack() as stack:
-        connections = [stack.enter_context(raw(node)) for _ in range(3)]
-        for connection in connections:
-            connection.sendall(GREETING + begun)
-        read_until(connections, b"too many requests")
-        node.daemon.wait_logged("http2_partial_bytes_max")
-        node.daemon.wait_logged("http2_partial_bytes_total_max")
+        # What a connection above its own limit keeps depends on timing, so those that exceed the total stay below it.
+        for count, calls, name in ((1, 8, "http2_partial_bytes_max"), (7, 2, "http2_partial_bytes_total_max")):
+            connections = [stack.enter_context(raw(node)) for _ in range(count)]
+            for connection in connections:
+                connection.sendall(GREETING + b"".join(begun[:calls]))
+            read_until(connections, b"too many requests")
+            node.daemon.wait_logged(name)
         node.bounded()
         wait_until(lambda: takes_a_large_put(node), "room")
 
