@@ -26,6 +26,7 @@ def main(dying_rank: int, marker: str, steps: int) -> None:
             os._exit(17)
         time.sleep(0.05)  # a step of work
     sys.stdout.write(f"rank {rank} has finished\n")  # in one piece: the agent writes to the same file
+    sys.stdout.flush()
     dist.destroy_process_group()
     os._exit(0)  # a thread of gloo's may abort the interpreter's exit (pytorch#190489)
 

@@ -191,7 +191,9 @@ def test_a_cluster_that_does_not_recover_fails(context, history, broken):
 def test_the_sender_or_receiver_of_a_snapshot_is_killed(tmp_path, monkeypatch, metrics, words):
     monkeypatch.setattr(processes, "SNAPSHOT_S", 0.05)
     monkeypatch.setattr(processes, "WRITES_AWAY", 1)
-    monkeypatch.setattr(FakeNode, "http_get", lambda self, path: (200, metrics if path == "/metrics" else "ok"))
+    monkeypatch.setattr(
+        FakeNode, "http_get", lambda self, path, _timeout_s: (200, metrics if path == "/metrics" else "ok")
+    )
     seen = set()
     for seed in range(12):
         context = staged(tmp_path, seed)
