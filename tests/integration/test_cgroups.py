@@ -22,6 +22,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
+from .test_job_work import Site
 from .test_scarce_resources import GREETING
 
 pytestmark = pytest.mark.integration
@@ -247,3 +248,18 @@ def test_a_tenth_of_a_core_causes_no_elections(make_cluster, make_group):
         load.kill()
     assert "the CPU quota stopped this member in" in leader.daemon.log_text()
     assert {status["term"] for status in cluster.statuses().values()} == {term}
+
+
+@pytest.mark.long
+def test_a_job_that_takes_all_memory_is_killed_and_not_its_worker(make_cluster, make_group, tmp_path):
+    group, cluster = make_group("memory", MEMORY), make_cluster(size=1).start()
+    with raftkv.Client(cluster.endpoints) as kv:
+        site = Site(cluster, kv, tmp_path)
+        try:
+            worker = site.worker(launcher=group.launcher)
+            job = site.ended(site.submit([sys.executable, "-c", HOG, 2 * MEMORY_BYTES], attempts=1))
+            assert job.error.startswith("out of memory: the kernel has killed a process")
+            assert site.ended(site.submit("kill -9 $$", attempts=1)).error.startswith("killed by SIGKILL")
+            assert "mem_gb=0.1," in worker.log_text()
+        finally:
+            site.close()

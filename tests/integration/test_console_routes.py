@@ -1,5 +1,6 @@
 """The JSON routes of the console: what they show of a real cluster, from any member, and what they let a user do."""
 
+import asyncio
 import http.client
 import json
 import os
@@ -16,6 +17,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.logs import store_log
 from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
 from raftkv.client.sansio.txn import Put
@@ -225,6 +227,24 @@ def test_a_machine_with_its_queues_is_drained_and_reinstated(kv, browser):
             assert browser.get(path)["state"] == state
         assert browser.ask(f"/api/v1/{path}", {"action": "reboot"})[0] == 400
         assert browser.ask(f"/api/v1/workers/{to_id('rack-3')}", {"action": "drain"})[0] == 404
+
+
+def test_a_job_has_the_logs_of_its_attempts(healthy, kv, browser):
+    job = kv.jobs("console/logs").submit("train", directory="/work")
+
+    async def fail():
+        async with (
+            raftkv.connect(healthy.endpoints) as other,
+            other.jobs("console/logs", resources=job.resources) as jobs,
+        ):
+            claim = await jobs.claim()
+            await store_log(claim, "m1", "/logs/1.log", last_lines="<b>\x1b")
+            await claim.fail("exit code 1")
+
+    asyncio.run(fail())
+    shown = browser.get(f"queues/{browser.until_listed('queues', 'console/logs')['id']}/jobs/{to_id(job.id)}")
+    log = {"attempt": 1, "rank": 0, "machine": "m1", "path": "/logs/1.log", "last_lines": "<b>\\x1b"}
+    assert (shown["directory"], shown["error"], shown["logs"]) == ("/work", "exit code 1", [log])
 
 
 def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):

@@ -1,6 +1,7 @@
 """`raftkv job work` with real commands: what they get, what is kept of them, and that none outlives its claim."""
 
 import os
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -15,6 +16,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .in_process import raftkv_
 from .shell import state_of
+from .test_auth import ANN, ENVIRONMENT, found
 
 pytestmark = pytest.mark.integration
 
@@ -31,18 +33,18 @@ ONCE = f"[ -e daemon ] && exec test ! -e /proc/$(cat daemon)\n{WITH_DAEMON}"
 class Site:
     """A queue and its workers."""
 
-    def __init__(self, cluster, kv, folder):
-        self.cluster, self.folder, self.queue = cluster, folder, f"work/{folder.name}"
+    def __init__(self, cluster, kv, folder, prefix="work"):
+        self.cluster, self.folder, self.queue = cluster, folder, f"{prefix}/{folder.name}"
         self.jobs = kv.jobs(self.queue)
         self.workers = []
 
-    def worker(self, *more, name="m1", **variables):
+    def worker(self, *more, name="m1", launcher=(), **variables):
         words = ["job", "work", "--queue", self.queue, "--logs", "logs", "--name", name, "--address", "127.0.0.1"]
         words += ["--resources", "cpu=8,gpu=2", "--grace", "0.3", *more]
         variables |= {"RAFTKV_ENDPOINTS": self.cluster.endpoints, "XDG_STATE_HOME": str(self.folder)}
         environment = raftkv_environment({"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", **variables})
         log = self.folder / f"worker{len(self.workers)}"
-        self.workers.append(Process([*RAFTKV, *words], log, environment=environment))
+        self.workers.append(Process([*launcher, *RAFTKV, *words], log, environment=environment))
         return self.workers[-1]
 
     def submit(self, payload, **options):
@@ -224,8 +226,28 @@ def test_an_outage(make_cluster, tmp_path, outlasts_ttl):
             site.close()
 
 
+@pytest.mark.long
+def test_with_the_rights_of_one_prefix(make_cluster, tmp_path):
+    cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
+    found(cluster)
+    login = {"RAFTKV_USER": ":".join(ANN), "BROKER": f"raftkv://ann:{ANN[1]}@somewhere"}
+    with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
+        site = Site(cluster, kv, tmp_path, prefix="a")
+        try:
+            job_id, worker = site.submit(f"env; cat /proc/$PPID/environ\n{ONCE}"), site.worker(**login)
+            site.pid("daemon")
+            worker.kill()
+            site.worker(**login)
+            job = site.ended(job_id)
+        finally:
+            site.close()
+    output = Path(job.logs[1]["path"]).read_text()
+    assert (job.state, "RAFTKV_ENDPOINTS" in output, ANN[1] in output) == ("succeeded", True, False)
+
+
 TORCH = Path(sys.prefix, "torch")
 """Where `make test-torch` installs it."""
+TORCHRUN = shutil.which("torchrun", path=f"{TORCH}/bin") or shutil.which("torchrun")
 TRAIN = """
 import torch, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -237,11 +259,11 @@ dist.destroy_process_group()
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not TORCH.is_dir(), reason="PyTorch is not installed")
+@pytest.mark.skipif(TORCHRUN is None, reason="PyTorch is not installed")
 def test_torchrun_runs_unchanged_on_two_machines(site):
     (site.folder / "train.py").write_text(TRAIN)
     site.worker(name="m1"), site.worker(name="m2")
-    words = [sys.executable, "-m", "torch.distributed.run", "train.py"]  # this module is torchrun
+    words = [TORCHRUN, "train.py"]
     variables = {"PYTHONPATH": TORCH, "GLOO_SOCKET_IFNAME": "lo"}
     job = site.ended(site.submit(words, workers=2, resources={"gpu": 2}, env=variables, attempts=1), deadline_s=240)
     assert job.state == "succeeded", job.logs

@@ -17,6 +17,7 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX
 from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
+from raftkv.common.printable import printable
 from raftkv.errors import LeaseNotFound, PermissionDenied
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -25,7 +26,6 @@ from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import prctl
-from raftkv_cli.output import printable
 from raftkv_cli.stop_signals import STOPPING
 
 TTL_SECONDS: Final = 300.0
