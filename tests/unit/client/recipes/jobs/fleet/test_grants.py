@@ -107,9 +107,7 @@ async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_
     await site.jobs.submit_all([job("x", 5, gpu=8, workers=2)])
     await site.until(lambda: len(site.running) == 2)
     assert (await pool.info()).used == {"gpu": 16}
-    first = site.running[0]
-    await first.started.claim.complete()
-    site.end(first)
+    site.end(site.running[0])
     await asyncio.sleep(2)
     assert (await pool.info()).used == {"gpu": 16}
     await site.jobs.wait("x")
