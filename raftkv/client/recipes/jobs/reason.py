@@ -6,6 +6,7 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs import label_waits
+from raftkv.client.recipes.jobs.cron import why_waiting
 from raftkv.client.recipes.jobs.drain import read_drained
 from raftkv.client.recipes.jobs.fleet.reason import why_not_placed
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
@@ -69,6 +70,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
             more = f" and {len(drained) - NAMES_LISTED} more" if len(drained) > NAMES_LISTED else ""
             why += f" Drained: {', '.join(drained[:NAMES_LISTED])}{more}."
         return why
+    if job.follows_cron:
+        return await why_waiting(table, job)
     if entry := next(filter(label_waits.is_label_entry, job.waits_for), None):
         return await _why_needing_labels(table, job, entry)
     if job.state == SUBMITTED and job.waits_for:
