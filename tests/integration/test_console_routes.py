@@ -18,6 +18,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.logs import store_log
 from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
 from raftkv.client.sansio.txn import Put
@@ -249,6 +250,24 @@ async def test_what_a_machine_uses_and_a_queue_of_it_that_has_had_no_job(kv, bro
     (row,) = listed["items"]
     assert [queue["name"] for queue in row["queues"]] == ["console/new", "console/used"]
     assert (row["used"], row["free"]) == ({"cpu": 0, "gpu": 2}, {"cpu": 1, "gpu": 6})
+
+
+def test_a_job_has_the_logs_of_its_attempts(healthy, kv, browser):
+    job = kv.jobs("console/logs").submit("train", directory="/work")
+
+    async def fail():
+        async with (
+            raftkv.connect(healthy.endpoints) as other,
+            other.jobs("console/logs", resources=job.resources) as jobs,
+        ):
+            claim = await jobs.claim()
+            await store_log(claim, "m1", "/logs/1.log", last_lines="<b>\x1b")
+            await claim.fail("exit code 1")
+
+    asyncio.run(fail())
+    shown = browser.get(f"queues/{browser.until_listed('queues', 'console/logs')['id']}/jobs/{to_id(job.id)}")
+    log = {"attempt": 1, "rank": 0, "machine": "m1", "path": "/logs/1.log", "last_lines": "<b>\\x1b"}
+    assert (shown["directory"], shown["error"], shown["logs"]) == ("/work", "exit code 1", [log])
 
 
 def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
