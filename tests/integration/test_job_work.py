@@ -16,7 +16,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .in_process import raftkv_
 from .shell import state_of
-from .test_auth import ANN, ENVIRONMENT, found
+from .test_auth import ANN, ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 
@@ -243,6 +243,28 @@ def test_with_the_rights_of_one_prefix(make_cluster, tmp_path):
             site.close()
     output = Path(job.logs[1]["path"]).read_text()
     assert (job.state, "RAFTKV_ENDPOINTS" in output, ANN[1] in output) == ("succeeded", True, False)
+
+
+@pytest.mark.long
+def test_with_the_rights_for_one_pool(make_cluster, tmp_path):
+    cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
+    found(cluster)
+    with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1]) as kv:
+        pool = kv.pool("gpus")
+        pool.create({"gpu": 4}, quotas={"speech": {"gpu": 4}, "*": {"gpu": 1}}, share=True)
+        kv.role_grant_permission("a", "write", "raftkv.pools/p/gpus")
+        site = Site(cluster, kv, tmp_path, prefix="a")
+        try:
+            for name in ("m1", "m2"):
+                site.worker("--pool", "gpus", name=name, RAFTKV_USER=":".join(ANN))
+            several = [site.submit("true", tenant="speech", resources={"gpu": 2}, workers=2) for _ in range(2)]
+            single, refused = (site.submit("true", tenant="other", resources={"gpu": gpus}) for gpus in (1, 2))
+            assert [site.ended(each).state for each in (*several, single)] == ["succeeded"] * 3
+            wait_until(lambda: "may have 1 of gpu" in site.jobs.explain(refused), "the refusal of the pool")
+            wait_until(lambda: not pool.queue(), "the grants to end")
+            assert all("permission" not in worker.log_text() for worker in site.workers)
+        finally:
+            site.close()
 
 
 TORCH = Path(sys.prefix, "torch")

@@ -89,12 +89,12 @@ class Submitter:
         self._begin_histories(jobs, held, who)
         awaited = await self._awaited_by_label(jobs)
         try:
-            first = 0
+            start = 0
             for place, by_entry in awaited.items():
-                await self._write(jobs[first:place], stored)  # an awaited job that does not exist counts as removed
+                await self._write(jobs[start:place], stored)  # an awaited job that does not exist counts as removed
                 await self._write_waiting(jobs[place], by_entry, stored)
-                first = place + 1
-            await self._write(jobs[first:], stored)
+                start = place + 1
+            await self._write(jobs[start:], stored)
         except RaftKVError as error:
             _name_jobs(error, [job.id for job in made], stored)
             raise
