@@ -12,7 +12,9 @@ from raftkv.server.store.store import Store
 from raftkv.wire import users
 from raftkv.wire.commands import (
     APPEND,
+    COMPARE_CREATE,
     DELETE_RANGE,
+    EQUAL,
     GET,
     GUARDED,
     LEASE_GRANT,
@@ -150,6 +152,7 @@ def test_rights_are_for_each_pool() -> None:
             pool_requests.queue_head("gpu", 1),
             pool_requests.why("ann"),
             [GET, 0, grant_key("ann")],
+            [TXN, 0, [[EQUAL, COMPARE_CREATE, grant_key("ann"), 0, b""]], [], []],
             [WAIT, 0, True, [request_key("ann")], 0],
         ):
             assert teams.may(user, command) == ("gpu" in seen), command
