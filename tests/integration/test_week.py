@@ -22,9 +22,9 @@ from raftkv_jepsen.machines.waiting import wait_until
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 DAY_S, DAYS = 60, 7
-MACHINES, GPUS = [f"m{number}" for number in range(8)], 4
+MACHINES, GPUS = [f"m{number}" for number in range(8)], 8
 WEIGHTS = {"speech": 3, "vision": 2, "search": 1}
-QUOTAS = {"speech": 20, "vision": 14, "search": 8}
+QUOTAS = {"speech": 40, "vision": 28, "search": 16}
 CHAIN = ("prepare", "train", "evaluate")
 QUEUES = [*WEIGHTS, "nightly"]
 
@@ -74,7 +74,7 @@ class Platform:
             time.sleep(0.02)
 
     def job(self, seconds, **options):
-        return raftkv.NewJob(["sh", "job.sh", seconds], directory=self.folder, attempts=10, **options)
+        return raftkv.NewJob(["bash", "job.sh", seconds], directory=self.folder, attempts=10, **options)
 
     def uses(self):
         """What the commands have said: (team, GPUs, begin, end) for each of them."""
@@ -93,9 +93,9 @@ class Platform:
 
 def sweep(platform, team, chance):
     """More work than the team gets done in the week: most jobs are small, some need a machine or two."""
-    sizes = chance.choices([(1, 1), (2, 1), (4, 1), (2, 2)], weights=[70, 22, 4, 4], k=300 * WEIGHTS[team])
+    sizes = chance.choices([(1, 1), (2, 1), (4, 1), (8, 1), (2, 2)], weights=[70, 22, 3, 2, 3], k=450 * WEIGHTS[team])
     return [
-        platform.job(round(chance.uniform(4, 12), 1), tenant=team, resources={"gpu": gpus}, workers=machines)
+        platform.job(round(chance.uniform(6, 18), 1), tenant=team, resources={"gpu": gpus}, workers=machines)
         for gpus, machines in sizes
     ]
 
