@@ -1,15 +1,15 @@
 """Parses the command line. It does not use argparse, which alone takes a fifth of the time of a `raftkv get`.
 
 Global options can stand before or after the verb. `--name value` and `--name=value` are the same, and `--` ends the
-options. A word such as -5 is an argument, because no option looks like a number. If an option is repeated, the last one
-counts.
+options. A word such as -5 is an argument, because no option looks like a number. The repetitions of a list or a map are
+merged. Of any other option, the last one counts.
 """
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv_cli.call import Call
 from raftkv_cli.settings import DEFAULT_ENDPOINTS
-from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds
+from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds, split_list
 
 OUTPUTS = ("value", "table", "json")
 OUTPUT_HABITS = {"simple": "value"}
@@ -22,6 +22,7 @@ GLOBAL_OPTIONS = (
         "--endpoints",
         f"client addresses of members; one is enough (RAFTKV_ENDPOINTS, default {DEFAULT_ENDPOINTS})",
         "HOST:PORT,...",
+        if_repeated="last counts",  # the addresses of two clusters must not be mixed
     ),
     Option("--cluster-name", "fail if the cluster has another name (RAFTKV_CLUSTER_NAME)", "NAME"),
     Option("--user", "log in as this user; prompts for a missing password (RAFTKV_USER)", "NAME[:PASSWORD]"),
@@ -54,6 +55,7 @@ def parse_args(
     """Separates options and arguments. With `takes_command`, the words after `--` are the rest. Raises UsageError."""
     table = option_table(options)
     values: dict[str, Any] = {}
+    texts: dict[str, list[str]] = {}
     arguments: list[str] = []
     position = 0
     while position < len(words):
@@ -90,7 +92,44 @@ def parse_args(
                 position += 1
             value = converted(option.name, inline, option.convert)
             values[option.name] = [*values.get(option.name, ()), value] if option.repeats else value
+            texts.setdefault(option.name, []).append(inline)
+    # Only now is the action known, which can stand behind its options.
+    for name, given in texts.items():
+        if len(given) > 1 and (text := merged(table[name], given, arguments[0] if arguments else "")) is not None:
+            values[name] = converted(name, text, table[name].convert)
     return ParsedArgs(values, arguments, list(words[position:]))
+
+
+def merged(option: Option, texts: Sequence[str], action: str) -> str | None:
+    """The one text that the repetitions of a list or a map stand for; None for other options. Raises UsageError."""
+    texts, separator = list(dict.fromkeys(texts)), option.separator(action)
+    if option.if_repeated == "refuse" and len(texts) > 1:
+        raise UsageError(f"{option.name} is given as {texts[0]!r} and as {texts[1]!r}: give only one")
+    if option.if_repeated != "merge lists" or not separator:
+        return None
+    if "=" in option.metavar:
+        without_conflict(option.name, (pair for text in texts for pair in entries(text, separator).items()))
+    return separator.join(texts)
+
+
+def entries(text: str, separator: str) -> dict[str, str]:
+    """The values of `a=1,b=2`, or of `ann:a=1,b=2;bob:a=3`, by their full names. The verb checks the form."""
+    found = {}
+    for group in split_list(text, ";") if separator == ";" else [text]:
+        owner, colon, rest = group.partition(":") if separator == ";" else ("", "", group)
+        for part in split_list(rest):
+            name, _, value = part.partition("=")
+            found[owner + colon + name] = value
+    return found
+
+
+def without_conflict(option: str, pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """The values by their names. Raises UsageError if a name has two different ones."""
+    found: dict[str, str] = {}
+    for name, value in pairs:
+        if found.setdefault(name, value) != value:
+            raise UsageError(f"{option} gives {name!r} two different values: give only one")
+    return found
 
 
 def is_option(word: str) -> bool:

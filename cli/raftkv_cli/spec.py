@@ -6,7 +6,7 @@ importing `dataclasses` would make `raftkv get` too slow.
 This module also exports the converters and the errors of verbs, which are defined below call.py.
 """
 
-from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, NamedTuple
 
 from raftkv_cli.converters import OneOf as OneOf
 from raftkv_cli.converters import age as age
@@ -38,6 +38,16 @@ class Option(NamedTuple):
     """The actions after which its value can be left out. Then the value is None."""
     repeats: bool = False
     """It can be given several times, and its value is the list of all."""
+    list_in: tuple[str, ...] = ()
+    """The actions in which its value is a list with commas, although the metavar does not say so."""
+    if_repeated: Literal["merge lists", "last counts", "refuse"] = "merge lists"
+    """With "merge lists", the last one counts unless the value is a list. "refuse" accepts the same value again."""
+
+    def separator(self, action: str) -> str:
+        """What separates the parts of its value, as in the metavar `ID,...`. Empty if the value is not a list."""
+        if self.metavar.endswith((",...", ";...")):
+            return self.metavar[-4]
+        return "," if action in self.list_in else ""
 
     def of(self, actions: str) -> "Option":
         """The same option, with a help that names the actions that have it."""

@@ -5,6 +5,7 @@ Each claim of a job, each time limit and each delay or bucket of delays is a key
 read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that workers use,
 too (client/recipes/jobs/upkeep.py). Work for a whole queue is done in steps, which take turns with all other work.
 The exception is a queue with `cron` jobs: it has a timer of a few minutes, and the leader's wall clock decides.
+That timer stands still while the leader does, so the leader checks those queues after a stall.
 
 Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
 prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
@@ -17,6 +18,7 @@ import asyncio
 import logging
 import math
 import re
+import time
 from collections import OrderedDict
 from contextlib import contextmanager
 from importlib import import_module
@@ -41,6 +43,8 @@ KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
 """If more jobs of a queue are removed together, the upkeep goes through its waiting jobs instead of through these."""
 DAMAGED_RETRY_S: Final = 60.0
+STALL_S: Final = 2.0
+"""A longer time between two ticks is a stall."""
 # Between the steps of a new leader's first look, which is less urgent than the requests of clients.
 PAUSE_S: Final = 0.01
 
@@ -121,6 +125,8 @@ class JobUpkeep:
         self._is_leading = is_leading
         self._lost = LostKeys()
         self._due: dict[bytes, float] = {}  # when the next job in the index of delays is due, by the queue's prefix
+        self._cron_queues: set[bytes] = set()  # the prefixes of those with a timer, since this member leads
+        self._ticked_at = 0.0
         self._forget_at = 0.0
         self._next_tick: asyncio.Handle | None = None
         self._has_looked = False  # at all queues, since this member leads
@@ -134,6 +140,7 @@ class JobUpkeep:
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
         self._note([lost_keys.popleft() for _ in range(min(len(lost_keys), KEYS_PER_STEP))], now)
+        self._note_stall(now)
         if not is_leading:
             if now >= self._forget_at and self._lost.forget(now - REMEMBERED_S):
                 self._forget_at = now + REMEMBERED_S / 10
@@ -174,6 +181,13 @@ class JobUpkeep:
         if _CRON in key and (found := _CRON_KEY.fullmatch(key)):
             self._lost.add(Lost(found[1] + _CRON, found[1], now))
 
+    def _note_stall(self, now: float) -> None:
+        """It uses the wall clock, because the monotonic one does not count the time of a suspended machine."""
+        before, self._ticked_at = self._ticked_at, time.time()
+        if self._ticked_at - before > STALL_S:
+            for prefix in self._cron_queues:
+                self._lost.add(Lost(prefix + _CRON, prefix, now))
+
     async def _pause(self) -> None:
         await asyncio.sleep(0)
 
@@ -183,6 +197,7 @@ class JobUpkeep:
     def stop(self) -> None:
         """This member does not lead any more, or ends."""
         self._has_looked = False
+        self._cron_queues.clear()
         if self._task is not None:
             self._task.cancel()
         if self._next_tick is not None:
@@ -239,9 +254,13 @@ class JobUpkeep:
         table = _CRON if lost.key.endswith(_CRON) else lost.key[-2:]
         prefix = lost.key.removesuffix(table)
         if (upkeep := await self._upkeep_of(prefix, b"")) is None:
+            self._cron_queues.discard(prefix)
             return
         if table == _CRON:
+            self._cron_queues.add(prefix)  # first, because the stall can come during the check
             await upkeep.check_cron_as_leader(self._pause)
+            if not await self._api.view.has_key(prefix + _CRON + b"beacon"):
+                self._cron_queues.discard(prefix)
             return
         if table == _WAITING:
             cursor = await upkeep.tell_some(lost.cursor)

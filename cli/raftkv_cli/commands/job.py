@@ -44,6 +44,7 @@ from raftkv_cli.output import (
     write_message,
     write_table,
 )
+from raftkv_cli.parse import without_conflict
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import (
     Action,
@@ -199,7 +200,7 @@ def submit(call: Call) -> None:
         "tenant": call.text("--tenant"),
         "priority_class": call.text("--class"),
         "directory": call.text("--directory"),
-        "env": dict(call.options.get("--env", ())),
+        "env": without_conflict("--env", call.options.get("--env", ())),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
         **{name: call.text(f"--{name}") for name in ("cron", "zone", "missed")},
@@ -596,7 +597,12 @@ VERB = Verb(
         Argument("MORE", "heartbeat: progress; complete: result; fail: error message", required=False),
     ),
     options=(
-        Option("--queue", "name of the job queue (default jobs); work, drain, reinstate: or several, as A,B", "NAME"),
+        Option(
+            "--queue",
+            "name of the job queue (default jobs); work, drain, reinstate: or several, as A,B",
+            "NAME",
+            list_in=("work", "drain", "reinstate"),
+        ),
         Option("--worker", "name of this worker in the history (default host:pid)", "NAME"),
         Option("--id", "submit: id of the job; submitting the same id again does not create a second job", "ID"),
         Option("--priority", "submit: jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
@@ -632,6 +638,7 @@ VERB = Verb(
             "submit: a job with the label sweep=NAME for each line of the file PAYLOAD or of standard input, unless "
             "it exists; others: as --label sweep=NAME",
             "NAME",
+            if_repeated="refuse",
         ),
         Option("--summary", "list: print only how many jobs are in each state"),
         Option(

@@ -79,7 +79,7 @@ def named_amounts(text: str, option: str) -> dict[str, dict[str, int]]:
         name, colon, rest = part.partition(":")
         if not (name and colon):
             raise UsageError(f"{option} {part!r} is not NAME:RESOURCE=AMOUNT")
-        found[name] = amounts(rest)
+        found[name] = found.get(name, {}) | amounts(rest)
     return found
 
 

@@ -7,7 +7,8 @@ from typing import Any, Mapping, Sequence
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.jobs.usage import day_of
-from raftkv.client.recipes.jobs.usage_report import queues_with_usage, report
+from raftkv.client.recipes.jobs.usage_report import is_known_queue, queues_with_usage, report
+from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import readable, write_message
 from raftkv_cli.spec import OneOf, Option, UsageError, Verb, age
@@ -27,7 +28,7 @@ def day(text: str) -> str:
         raise ValueError("is not a duration such as 7d, or a date such as 2026-01-31") from None
 
 
-def show(call: Call) -> None:
+def show(call: Call) -> int | None:
     since = date.fromisoformat(call.text("--since", day(DEFAULT_SINCE)))
     until = date.fromisoformat(call.text("--until")) if "--until" in call.options else None
     if until is not None and until < since:
@@ -36,12 +37,22 @@ def show(call: Call) -> None:
     if not all(name.strip() for name in names):
         raise UsageError("--queue has an empty name: write A,B")
     kv = blocking(call.client)
-    prefixes = sorted({prefix_of(name.strip()) for name in names}) or run(queues_with_usage(kv))
-    found = run(report(kv, prefixes, since, until, call.text("--resource")))
+    named, resource = sorted({prefix_of(name.strip()) for name in names}), call.text("--resource")
+    if unknown := [repr(readable(prefix[:-1])) for prefix in named if not run(is_known_queue(kv, prefix))]:
+        write_message("usage", f"there is no job queue {' or '.join(unknown)}: without --queue, all queues are counted")
+        return exit_codes.NOT_FOUND
+    prefixes = named or run(queues_with_usage(kv))
+    found = run(report(kv, prefixes, since, until, resource))
     found |= {"until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
     call.show(found, table=by_day(found) if call.text("--by") == "day" else ranking(found))
     if not found["tenants"] and call.output != "json":
-        write_message("usage", f"nothing was counted since {since}: only ended attempts of jobs with resources count")
+        days = f"from {since} to {until}" if until else f"since {since}"
+        if resource and (others := run(report(kv, prefixes, since, until))["resources"]):
+            counted = ", ".join(map(repr, others))
+            write_message("usage", f"no resource {resource!r} was counted {days}, only {counted}")
+        else:
+            write_message("usage", f"nothing was counted {days}: only ended attempts of jobs with resources count")
+    return None
 
 
 def ranking(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
@@ -82,7 +93,7 @@ VERB = Verb(
     options=(
         Option("--since", "the first day: a date, or a duration before now (default: 7d)", "WHEN", convert=day),
         Option("--until", "the last day, in the same form (default: no limit)", "WHEN", convert=day),
-        Option("--queue", "these job queues (default: all that you may read)", "A,B"),
+        Option("--queue", "these job queues (default: all that you may read)", "NAME,..."),
         Option("--resource", "show only this resource, and rank by it (default: all; by gpu, or else cpu)", "NAME"),
         Option("--by", "rows by tenant or by day (default: tenant)", "tenant|day", convert=OneOf("tenant", "day")),
     ),

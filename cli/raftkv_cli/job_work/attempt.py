@@ -73,6 +73,7 @@ class Attempt:
         listing = asyncio.create_task(self._store_log() if self._claim.rank < RANKS_LISTED_MAX else asyncio.sleep(0))
         try:
             ending = await self._supervised(words)
+            self._claim._on_work_ended()  # an outage delays the entries of the log, which come before the report
         finally:
             await listing
         await self._report(ending)

@@ -157,6 +157,26 @@ async def test_a_new_leader_finds_cron_jobs_whose_timer_has_ended_long_ago(clust
     assert len(await jobs.list()) == 3
 
 
+@pytest.mark.parametrize("was_leading", [True, False], ids=["stall", "election"])
+async def test_overdue_cron_runs_are_made_although_the_timer_has_stood_still(cluster, monkeypatch, was_leading):
+    monkeypatch.setattr(upkeep, "time", SimpleNamespace(time=lambda: cluster.started_at + cluster.now_s))
+    jobs, api, is_leading = AsyncJobs(cluster.connect(), "train"), FakeApi(cluster), True
+    member = JobUpkeep(api, lambda: is_leading)
+    await jobs.submit("x", job_id="a", cron="0 * * * *")
+    cluster.advance(1)
+    await quiet(member)
+    requests = api.requests
+    await quiet(member)
+    assert api.requests == requests, "without a stall, nothing is read"
+    cluster.started_at += 3600  # the wall clock goes on, but no lease does
+    if not was_leading:
+        is_leading = False
+        member.tick()
+        is_leading = True
+    await quiet(member)
+    assert [job.id for job in await jobs.list()] == ["a", "a.1"]
+
+
 async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster, either_client):
     kv = cluster.connect()
     queue = AsyncQueue(kv, "items")

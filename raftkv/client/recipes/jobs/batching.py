@@ -10,6 +10,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Callable, Final, NamedTuple, Protocol, Sequence
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, start
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import is_temporary
@@ -72,7 +73,7 @@ class Claims(Protocol):
 
     def started_alone(self, job: Job, key: bytes, lease: LeaseHandle) -> StartedJob: ...
 
-    async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0) -> None: ...
+    async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0, ended_at: float = 0.0) -> None: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -243,13 +244,16 @@ class Batcher:
         finally:
             try:
                 if unused:
-                    await free_eventually(self._table.kv, ahead.lease, "give back jobs", lambda: self._withdraw(unused))
+                    now = time()
+                    await free_eventually(
+                        self._table.kv, ahead.lease, "give back jobs", lambda: self._withdraw(unused, now)
+                    )
             finally:
                 self._slots.release(reserved)
 
-    async def _withdraw(self, unused: dict[bytes, tuple[str, Revision]]) -> None:
+    async def _withdraw(self, unused: dict[bytes, tuple[str, Revision]], ended_at: float) -> None:
         for key, (job_id, pending_at) in list(unused.items()):
-            await self._claims.withdraw(job_id, key, pending_at)
+            await self._claims.withdraw(job_id, key, pending_at, ended_at)
             del unused[key]  # a repetition goes on with the next one
 
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Awaitable, Final, Mapping, NamedTuple, Sequence
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
@@ -63,6 +64,8 @@ class Held:
     """That of the call of `work` which has claimed it."""
     has_returned: bool = False
     """Whether its handler has returned, so that its slot is free for the next job."""
+    ended_at: float | None = None
+    """When its work has ended, in seconds since 1970, if other requests come before the report."""
 
 
 class Joined(NamedTuple):
@@ -374,14 +377,16 @@ class JobClaimer:
     async def _withdraw_after(self, error: BaseException, job: Job, key: bytes, lease: LeaseHandle) -> None:
         """Withdraw a claim whose write may have happened, or may still be on its way."""
         pending_at = job.revision if getattr(error, "may_have_happened", True) else 0
+        ended_at = time()
         await free_eventually(
-            self._kv, lease, f"give back job {job.id}", lambda: self.withdraw(job.id, key, pending_at)
+            self._kv, lease, f"give back job {job.id}", lambda: self.withdraw(job.id, key, pending_at, ended_at)
         )
 
-    async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0) -> None:
+    async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0, ended_at: float = 0.0) -> None:
         """Delete a claim that may exist although nobody works on its job. Its lease is kept alive, so it would stay.
 
-        `pending_at`: the revision of the job for which an unanswered write may still make the claim.
+        `pending_at`: the revision of the job for which an unanswered write may still make the claim. `ended_at`:
+        when the worker gave the claim up, in seconds since 1970, because an outage since then is not work.
         """
         at_work_key = self._table.at_work_key(job_id, key)
         while True:
@@ -390,6 +395,7 @@ class JobClaimer:
                 return await self._table.end_work(at_work_key)
             if job.state == RUNNING and own is not None:
                 back = job.given_back(self.worker)
+                job_model.backdate(back, ended_at or time())
                 if await self._table.write(job, back, is_claim(own), also=[Delete(at_work_key)]) is not None:
                     return None
             # This gives the job a new revision, so a write that arrives later fails.

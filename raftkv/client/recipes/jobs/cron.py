@@ -257,14 +257,17 @@ def _needed_first(jobs: Mapping[str, Job]) -> list[Job]:
 def next_run_text(job: Job) -> str:
     """When a recurring job makes its next run, in its zone; "" for any other job, and while that is not known."""
     moment = job.next_run if job.follows_cron else job.starts if job.every else 0.0
-    return in_zone(moment, job.zone or "UTC") if moment else ""
+    if not moment:
+        return ""
+    return in_zone(moment, job.zone or "UTC") + (" (overdue)" if moment < time() else "")
 
 
 async def why_waiting(table: JobTable, job: Job) -> str:
     """As `reason`, for a job that follows its `cron`."""
     why = f"It does not run itself: a new job is made of it at the times of {job.cron!r}."
     if job.next_run:
-        why += f" The next one is due on {next_run_text(job)}."
+        due = in_zone(job.next_run, job.zone)
+        why += f" The next one is overdue since {due}." if job.next_run < time() else f" The next one is due on {due}."
     if job.needs:
         why += f" Each one needs the latest run of {', '.join(job.needs)}."
     if job.skipped:

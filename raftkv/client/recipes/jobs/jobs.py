@@ -25,6 +25,7 @@ from typing import (
     Sequence,
 )
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations, let_tasks_run, new_event
 from raftkv.client.recipes.base.block import begins_block, free_eventually
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
@@ -227,7 +228,7 @@ class AsyncJobClaim(AsyncHold):
     async def _withdraw(self) -> None:
         """Finish a report that was interrupted, or else give the job back: nobody works on it any more."""
         report, claimer = self._unfinished_report, self._jobs._claimer
-        job_id, key = self.id, self._attempt.claim.key
+        job_id, key, ended_at = self.id, self._attempt.claim.key, self._held.ended_at or time()
         self._close()
 
         async def free() -> None:
@@ -238,7 +239,7 @@ class AsyncJobClaim(AsyncHold):
                 except RaftKVError as error:
                     if is_temporary(error):
                         raise
-            await claimer.withdraw(job_id, key)
+            await claimer.withdraw(job_id, key, ended_at=ended_at)
 
         await free_eventually(self._jobs.kv, self._lease, f"end the claim of job {job_id}", free)
 
@@ -265,6 +266,10 @@ class AsyncJobClaim(AsyncHold):
     def _was_stopped(self) -> bool:
         """Whether the work may have ended early because of a stop. Work that has not seen it has run in full."""
         return self._is_cut_short or self._has_seen_take_back or _was_seen_set(self._stopping)
+
+    def _on_work_ended(self) -> None:
+        """The attempt ends now, however late its report begins."""
+        self._held.ended_at = time()
 
     def _on_returned(self, result: object) -> None:
         """The work is done. From now on, neither a stop nor a cancellation gives the job back."""

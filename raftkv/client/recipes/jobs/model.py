@@ -204,6 +204,8 @@ class Job:
     @property
     def kept_s(self) -> float:
         """How long the job is kept in its state, in seconds. 0: no limit."""
+        if self.cron:  # the limits are for its runs, and a cancelled one stays so that `retry` can begin it again
+            return 0.0
         if self.state in (SUCCEEDED, CANCELLED):
             return self.keep
         return self.keep_failed if self.has_ended else 0.0
@@ -485,6 +487,11 @@ def cut_history(history: list[dict[str, Any]], entries_max: int) -> list[dict[st
     if len(history) > entries_max and "user" in history[0] and _is_submission(history[0]):
         return [history[0], *history[-max(entries_max - 1, 1) :]]
     return history[-entries_max:]
+
+
+def backdate(job: Job, ended_at: float) -> None:
+    """Give the entry that a change has just added to the history the time at which the work has ended."""
+    job.history[-1]["when"] = round(ended_at, 3)
 
 
 def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: int, revision: Revision) -> Job:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Awaitable, Callable, Final, TypeAlias
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.claims import SharedLease
 from raftkv.client.recipes.base.outages import through_outages, while_valid
 from raftkv.client.recipes.base.reports import as_text, warn
@@ -149,6 +150,9 @@ class Reporter:
     ) -> Report:
         """The report that ends a claim. `change` gets the job, the worker's name and the number of unfinished ones."""
         unanswered: list[Job] = []
+        # Every try has the same time, so neither the history nor the usage counts an outage as work.
+        held = self._claimer.held.get((job_id, token))
+        ended_at = time() if held is None or held.ended_at is None else held.ended_at
 
         async def report() -> Job:
             nonlocal known
@@ -167,6 +171,8 @@ class Reporter:
                     self.forget(job_id, token)
                     raise
                 changed = change(attempt.job, attempt.claim.value.decode(errors="replace"), attempt.unfinished)
+                if changed.state != RUNNING:
+                    job_model.backdate(changed, ended_at)
                 unanswered.append(changed)
                 try:
                     written = await self._write_end(attempt, changed, is_first=is_first)

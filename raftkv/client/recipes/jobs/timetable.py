@@ -3,6 +3,7 @@
 The parser is cronsim, of the extra `cron`. It is imported at the first use, because most clients do without it.
 """
 
+import re
 from functools import cache
 from importlib.util import find_spec
 from typing import Final
@@ -12,6 +13,16 @@ from raftkv.errors import InvalidRequest
 EXPRESSION_LETTERS_MAX: Final = 500
 INSTALL: Final = "pip install 'raftkv[cron]'"
 _FORM: Final = "it has the five fields minute, hour, day, month and weekday, as in '0 6 * * mon-fri'"
+_NAMED: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_RANGE_TO_SUNDAY: Final = re.compile(r"\b([1-7]|mon|tue|wed|thu|fri|sat)-(?:sun|0)\b", re.IGNORECASE)
 
 
 @cache
@@ -25,11 +36,16 @@ class Timetable:
     def __init__(self, cron: str, zone: str) -> None:
         from zoneinfo import ZoneInfo
 
-        if not isinstance(cron, str) or len(cron.split()) != 5 or len(cron) > EXPRESSION_LETTERS_MAX:
+        fields = _NAMED.get(cron.strip().lower(), cron).split() if isinstance(cron, str) else []
+        if len(fields) == 1 and fields[0].startswith("@"):
+            raise InvalidRequest(f"cron {cron!r} is not valid: the names are {', '.join(_NAMED)}")
+        if len(fields) != 5 or len(cron) > EXPRESSION_LETTERS_MAX:
             raise InvalidRequest(f"cron {cron!r} is not valid: {_FORM}, and at most {EXPRESSION_LETTERS_MAX} letters")
         if not has_parser():
             raise InvalidRequest(f"cron needs the package cronsim: {INSTALL}")
         self._cron = cron
+        # For cronsim, `sun` is 0, and a range must not descend. Sunday is also 7.
+        self._expression = " ".join([*fields[:4], _RANGE_TO_SUNDAY.sub(r"\1-7", fields[4])])
         try:
             if zone == "localtime":  # a file of some systems, which means another zone on each machine
                 raise LookupError(zone)
@@ -45,7 +61,7 @@ class Timetable:
 
         try:
             # In the second pass through an hour that daylight saving repeats, cronsim begins with times of the first.
-            for found in CronSim(self._cron, datetime.fromtimestamp(moment, self._zone)):
+            for found in CronSim(self._expression, datetime.fromtimestamp(moment, self._zone)):
                 if found.timestamp() > moment:
                     return found.timestamp()
         except (CronSimError, ValueError, OverflowError) as error:

@@ -6,8 +6,11 @@ from datetime import date
 from typing import Any, Final, Iterable, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.usage import TABLE, Usage, read_usage, summed
 from raftkv.client.recipes.queue_search import find_prefixes
+from raftkv.client.sansio.txn import Get
 
 FIRST_RESOURCES: Final = ("gpu", "cpu")
 """Resources are listed in this order, and then by name. Tenants are ranked by the first one."""
@@ -16,6 +19,12 @@ FIRST_RESOURCES: Final = ("gpu", "cpu")
 async def queues_with_usage(kv: ClientOperations) -> list[bytes]:
     """The prefixes of the queues that have counted any attempt, and that the user may read."""
     return await find_prefixes(kv, TABLE)
+
+
+async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
+    """Whether the prefix has the counter or the wake-up key of a queue, or sums that are left of one."""
+    sums = page(prefix + TABLE, limit=1, keys_only=True)
+    return any(found.kvs for found in await read(kv, Get(prefix + b"n"), Get(prefix + WAKE_UP_KEY), sums))
 
 
 async def report(

@@ -108,6 +108,7 @@ def test_the_latest_time_after_a_year():
         *({"cron": HOURLY, name: 1} for name in ("after", "every", "hold", "missed")),
         *({"cron": HOURLY, "follows": ["plain"]}, {"cron": HOURLY, "needs": ["plain"]}, {"needs": ["a"]}),
         {"cron": HOURLY, "needs_labels": {"run": "7"}},
+        {"cron": "@reboot"},
         *({"zone": BERLIN}, {"missed": "skip"}, {"job_id": "a", "cron": HOURLY, "zone": BERLIN}),
     ],
     ids=str,
@@ -337,3 +338,40 @@ def test_the_example_of_the_manual(raftkv_cluster, capsys):
     page = Path(__file__).resolve().parents[5] / "docs" / "recurring-jobs.md"
     exec(page.read_text().split("```python\n")[1].split("```")[0], {})
     assert "06:00 Europe/Berlin." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("expression", "same"),
+    [
+        *(("@hourly", HOURLY), ("@daily", "0 0 * * *"), (" @Midnight", "0 0 * * *"), ("@weekly", "0 0 * * sun")),
+        *(("@monthly", "0 0 1 * *"), ("@yearly", "0 0 1 jan *"), ("@annually", "0 0 1 jan *")),
+        *((f"0 0 * * {days}", "0 0 * * sat,sun") for days in ("sat-sun", "SAT-SUN", "6-0", "6-sun")),
+        *(("0 0 * * mon,fri-sun/2", "0 0 * * 1,5,0"), ("0 0 * * sun-sun", "0 0 * * 0")),
+    ],
+)
+async def test_other_ways_to_write_the_times(jobs, expression, same):
+    table, expected = Timetable(expression, BERLIN), Timetable(same, BERLIN)
+    moment = START
+    for _ in range(4):
+        assert table.after(moment) == (moment := expected.after(moment))
+    assert (await jobs.submit("x", cron=expression, zone=BERLIN)).next_run == expected.after(START)
+
+
+async def test_keep_removes_the_runs_but_not_the_cancelled_job(jobs, cluster):
+    await jobs.submit("x", job_id="a", cron=HOURLY, keep=60)
+    await hours(cluster, jobs, 1)
+    await jobs.cancel("a")
+    cluster.advance(DAY)
+    assert [job.id for job in await jobs.list()] == ["a"]
+    await jobs.retry("a")
+    cluster.advance(HOUR)
+    assert await drain(jobs) == ["a.2"]
+
+
+async def test_a_time_that_has_passed_is_shown_as_overdue(alone):
+    jobs = alone.connect().jobs("jobs")
+    job = await jobs.submit("x", job_id="a", cron=HOURLY)
+    assert cron.next_run_text(job) == "Fri 2031-03-28 01:00 UTC"
+    alone.advance(HOUR)
+    assert cron.next_run_text(job) == "Fri 2031-03-28 01:00 UTC (overdue)"
+    assert "is overdue since Fri 2031-03-28 01:00 UTC." in await jobs.explain("a")

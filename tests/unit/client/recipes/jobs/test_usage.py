@@ -5,6 +5,7 @@ from collections import Counter
 from contextlib import suppress
 from datetime import date
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,8 +15,11 @@ from raftkv.client.recipes.jobs.usage_report import queues_with_usage, report
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
+from raftkv_cli.job_work.attempt import Attempt, Setup
+from raftkv_cli.job_work.supervisor import Ending
 from tests.unit.client.recipes.faults import TTL_S, Fault, at_each_request
 from tests.unit.client.recipes.jobs.fleet.simulated import in_virtual_time
+from tests.unit.client.recipes.jobs.test_reporting import outage, until_state
 
 DAY = date(2023, 11, 14)
 UNTIL_MIDNIGHT_S = 6400
@@ -172,3 +176,46 @@ async def test_a_machine_counts_a_core_by_default_and_whole_gpus(site):
     await asyncio.sleep(15)
     found = {(row.tenant, row.resource): row.seconds for row in await site.jobs.usage()}
     assert found == pytest.approx({("ann", "cpu"): 10, ("bob", "gpu"): 20}, abs=0.5)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("end", ["complete", "fail", "nack"])
+async def test_an_outage_that_delays_the_report_is_not_work(kv, cluster, end, is_applied):
+    jobs = kv.jobs("jobs", ttl=300, resources=HAS)
+    await jobs.submit("x", job_id="a", resources={"gpu": 2})
+    claim = await jobs.claim(0)
+    cluster.advance(6)
+    outage(cluster, kv, 20, is_applied=is_applied)
+    await (claim.fail("no") if end == "fail" else getattr(claim, end)())
+    job = await jobs.show("a")
+    assert len(job.history) == 4
+    assert (await totals(jobs))["gpu"] == pytest.approx(gpu_seconds(job)) == pytest.approx(12, abs=0.1)
+
+
+async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv, cluster, tmp_path):
+    async def run_command(words):
+        cluster.advance(6)
+        outage(cluster, kv, 20)
+        return Ending(problem="it has failed")
+
+    jobs = kv.jobs("jobs", ttl=300, resources=HAS)
+    await jobs.submit("x", job_id="a", resources={"gpu": 2})
+    setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, 1, "", asyncio.Event(), print)
+    attempt = Attempt(setup, SimpleNamespace(queue="jobs", claim=await jobs.claim(0)))
+    attempt._supervised = run_command
+    await attempt.run()
+    job = await jobs.show("a")
+    assert "it has failed" in job.error and job.logs
+    assert (await totals(jobs))["gpu"] == pytest.approx(gpu_seconds(job)) == pytest.approx(12, abs=0.1)
+
+
+async def test_an_outage_before_an_interrupted_claim_is_given_back_is_not_work(kv, cluster):
+    jobs, observer = kv.jobs("jobs", ttl=300, resources=HAS), cluster.connect().jobs("jobs")
+    await jobs.submit("x", job_id="a", resources={"gpu": 2})
+    with suppress(asyncio.CancelledError):
+        async with await jobs.claim(0):
+            cluster.advance(6)
+            outage(cluster, kv, 20)
+            raise asyncio.CancelledError
+    await until_state(observer, "a", "queued")
+    assert (await totals(observer))["gpu"] == pytest.approx(12, abs=0.1)

@@ -1,0 +1,67 @@
+"""A repeated option loses no part of a list or a map."""
+
+import pytest
+
+from raftkv_cli.parse import parse_args, verb_options
+from raftkv_cli.verbs import VERBS, load_verb
+
+LISTS = [
+    (verb, option)
+    for verb in VERBS
+    for option in load_verb(verb).options
+    if "," in option.metavar or ";" in option.metavar
+]
+
+
+def value(verb, name, *texts, action=""):
+    words = [word for text in texts for word in (name, text)]
+    return parse_args([*words, action], verb_options(load_verb(verb))).options[name]
+
+
+def test_every_list_and_map_of_every_verb_is_merged():
+    assert len(LISTS) > 15
+    for verb, option in LISTS:
+        form, separator = ("{}:x=1", ";") if ";" in option.metavar else ("{}=1" if "=" in option.metavar else "{}", ",")
+        first, second = form.format("a"), form.format("b")
+        assert value(verb, option.name, first, second, first) == first + separator + second
+
+
+@pytest.mark.parametrize(
+    ("action", "name", "expected"),
+    [
+        *((action, "--queue", "a,b") for action in ("work", "drain", "reinstate")),
+        *(("submit", name, "b") for name in ("--queue", "--id", "--class", "--endpoints")),
+    ],
+)
+def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(action, name, expected):
+    assert value("job", name, "a", "b", action=action) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("job cancel --label team=ann,run=7 --label team=bob", "--label gives 'team' two different values"),
+        ("job submit x --resources gpu=1 --resources gpu=2", "--resources gives 'gpu' two"),
+        ("job submit x --env A=1 --env A=2", "--env gives 'A' two"),
+        ("job cancel --sweep a --sweep b", "--sweep is given as 'a' and as 'b'"),
+        ("pool set p --quota ann:cpu=1,gpu=1 --quota bob:gpu=2;ann:gpu=2", "--quota gives 'ann:gpu' two"),
+    ],
+)
+def test_two_values_for_one_name_are_refused(bad_usage, line, complaint):
+    assert complaint in bad_usage(*line.split())
+
+
+def test_jobs_are_chosen_by_all_labels_and_need_all_that_was_named(cli, cluster):
+    for team in ("ann", "bob"):
+        cli("job", "submit", "x", "--id", team, "--label", f"team={team}", "--label", "run=7")
+    needs, resources = ("--needs", "ann", "--needs", "bob,ann"), ("--resources", "gpu=1", "--resources", "cpu=2")
+    cli("job", "submit", "x", "--id", "c", *needs, *resources)
+    job = cluster.kv.jobs("jobs").show("c")
+    assert (job.needs, job.resources) == (["ann", "bob"], {"gpu": 1, "cpu": 2})
+    assert cli("job", "cancel", "--label", "team=ann", "--label", "run=7").stdout == b"ann\n"
+
+
+def test_the_quotas_of_one_tenant_are_merged(cli, cluster):
+    quotas = ("--quota", "ann:gpu=1", "--quota", "ann:cpu=2", "--quota", "bob:gpu=3")
+    assert cli("pool", "create", "p", "gpu=8,cpu=8", *quotas).code == 0
+    assert cluster.kv.pool("p").info().settings["quotas"] == {"ann": {"gpu": 1, "cpu": 2}, "bob": {"gpu": 3}}
