@@ -32,7 +32,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LIMITS | op, flags (SERIALIZABLE) |
 | ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
 | DOWNGRADE | op, seq, version that is announced, or "" to take it back; it has no other effect |
-| POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_QUEUE_HEAD, POOL_WHY | see wire/pools.py |
+| POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_QUEUE_HEAD, POOL_WHY | see wire/pools.py |
 | GET | op, flags (SERIALIZABLE), key |
 | LEASE_TTL | op, flags (WITH_KEYS), lease id (asked of the leader) |
 | LEASES | op, flags (SERIALIZABLE) |

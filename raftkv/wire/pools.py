@@ -8,7 +8,7 @@
 | POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
 | POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Twice the same is the same request |
 | POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
-| POOL_ASK_LARGE | as POOL_ASK, for a request that avoids more than FIRST_MACHINES_MAX machines |
+| POOL_ASK_EXTENDED | as POOL_ASK, for a request that avoids more than FIRST_MACHINES_MAX machines |
 | POOL_RELEASE | op, seq, request id, token of the grant (0: take back what still waits) |
 | POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
 | POOLS | op, flags (SERIALIZABLE) |
@@ -19,7 +19,7 @@
 | answer | items after the status 0 |
 |---|---|
 | POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_RELEASE, POOL_TICK | revision |
-| POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
+| POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
 | POOLS | revision, [a map per pool: its settings, used, granted, waiting, and for one with machines `machines_used`] |
 | POOL_QUEUE, POOL_QUEUE_HEAD | revision, [a map per request, the granted ones first, then in the order of the queue] |
 | POOL_WHY | revision, the map of the request, with why it waits and, from 0.3.2 on, `latest_start` |
@@ -43,7 +43,7 @@ POOL_RELEASE: Final = 13
 POOL_SET_MACHINES: Final = 14
 POOL_ASK: Final = 15
 POOL_CONFIGURE: Final = 43
-POOL_ASK_LARGE: Final = 44
+POOL_ASK_EXTENDED: Final = 44
 POOL_TICK: Final = 48
 POOLS: Final = 80
 POOL_QUEUE: Final = 81
@@ -51,7 +51,7 @@ POOL_WHY: Final = 82
 POOL_QUEUE_HEAD: Final = 83
 
 POOL_WRITES: Final = frozenset(
-    {POOL_SET, POOL_DELETE, POOL_REQUEST, POOL_RELEASE, POOL_SET_MACHINES, POOL_ASK, POOL_CONFIGURE, POOL_ASK_LARGE}
+    {POOL_SET, POOL_DELETE, POOL_REQUEST, POOL_RELEASE, POOL_SET_MACHINES, POOL_ASK, POOL_CONFIGURE, POOL_ASK_EXTENDED}
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
@@ -234,7 +234,7 @@ OPTIONS_OF_ASK: Final = {**OPTIONS, "avoid": _check_avoid}
 _OPTIONS_BY_COMMAND: Final[Mapping[int, Mapping[str, Callable[[Any], None]]]] = {
     POOL_REQUEST: OPTIONS,
     POOL_ASK: OPTIONS_OF_ASK,
-    POOL_ASK_LARGE: {**OPTIONS, "avoid": lambda value: _check_avoid(value, MACHINES_MAX)},
+    POOL_ASK_EXTENDED: {**OPTIONS, "avoid": lambda value: _check_avoid(value, MACHINES_MAX)},
 }
 
 
@@ -365,7 +365,7 @@ POOL_CHECKS: Final[dict[int, Callable[[Sequence[Any], Bounds], int]]] = {
     POOL_SET_MACHINES: _check_set_machines,
     POOL_ASK: _check_request,
     POOL_CONFIGURE: check_configure,
-    POOL_ASK_LARGE: _check_request,
+    POOL_ASK_EXTENDED: _check_request,
     POOL_QUEUE_HEAD: _check_queue_head,
     POOLS: _check_list,
     POOL_QUEUE: _check_queue,

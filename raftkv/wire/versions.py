@@ -14,7 +14,7 @@ import re
 from typing import Final, TypeAlias
 
 from raftkv.wire.commands import CLIENT_WRITES, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE
-from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_CONFIGURE, POOL_SET_MACHINES
+from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_CONFIGURE, POOL_SET_MACHINES
 from raftkv.wire.users import ROLE_SET_QUOTA
 
 Version: TypeAlias = tuple[int, int, int]
@@ -26,7 +26,7 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((*range(1, 14), *range(16, 28), *range(32, 42), 48), FIRST_RELEASE),
     # 0.2.0: pools with machines.
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
-    **dict.fromkeys((POOL_CONFIGURE, POOL_ASK_LARGE), (0, 3, 2)),
+    **dict.fromkeys((POOL_CONFIGURE, POOL_ASK_EXTENDED), (0, 3, 2)),
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
     ROLE_SET_QUOTA: (0, 3, 2),

@@ -79,7 +79,7 @@ REQUESTS: dict[int, list[Any]] = {
     pools.POOL_ASK: [pools.POOL_ASK, 0, "mine/1", 7, {"mine": {"gpu": 1}}, {"avoid": ["m1"]}],
     pools.POOL_RELEASE: [pools.POOL_RELEASE, 0, "mine/1", 0],
     pools.POOL_CONFIGURE: [pools.POOL_CONFIGURE, 0, "mine", 1, {"capacity": {"gpu": 1}}],
-    pools.POOL_ASK_LARGE: [pools.POOL_ASK_LARGE, 0, "mine/1", 7, {"mine": {"gpu": 1}}, {}],
+    pools.POOL_ASK_EXTENDED: [pools.POOL_ASK_EXTENDED, 0, "mine/1", 7, {"mine": {"gpu": 1}}, {}],
     pools.POOL_QUEUE_HEAD: [pools.POOL_QUEUE_HEAD, 0, "mine", 1],
     pools.POOLS: [pools.POOLS, 0],
     pools.POOL_QUEUE: [pools.POOL_QUEUE, 0, ""],

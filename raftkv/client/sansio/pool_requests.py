@@ -8,7 +8,7 @@ from raftkv.wire.pools import (
     CREATE,
     FIRST_MACHINES_MAX,
     POOL_ASK,
-    POOL_ASK_LARGE,
+    POOL_ASK_EXTENDED,
     POOL_CONFIGURE,
     POOL_DELETE,
     POOL_QUEUE,
@@ -51,7 +51,7 @@ def request(request_id: str, lease_id: int, demands: Demands, options: Mapping[s
 def ask(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
     """As `request`, but it accepts the option `avoid`, and an existing request gets the new options."""
     is_large = len(options.get("avoid", ())) > FIRST_MACHINES_MAX
-    return [POOL_ASK_LARGE if is_large else POOL_ASK, 0, request_id, lease_id, demands, options]
+    return [POOL_ASK_EXTENDED if is_large else POOL_ASK, 0, request_id, lease_id, demands, options]
 
 
 def release(request_id: str, token: Revision = 0) -> Command:

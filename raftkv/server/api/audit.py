@@ -61,7 +61,7 @@ NOT_AUDITED: Final = frozenset(
         # The ordinary work of programs.
         *(commands.PUT, commands.DELETE_RANGE, commands.INCREMENT, commands.APPEND, commands.GUARDED, commands.TAKE),
         *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED),
-        *(pools.POOL_REQUEST, pools.POOL_ASK, pools.POOL_ASK_LARGE),
+        *(pools.POOL_REQUEST, pools.POOL_ASK, pools.POOL_ASK_EXTENDED),
         # No client can send these.
         *commands.SYSTEM_WRITES,
         # These change nothing, or continue a backup that has its line.

@@ -20,7 +20,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_over_last_share, is_over_share, share_text
 from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
 from raftkv.wire.identity import MEMBER_USER
-from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_REQUEST
+from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS
 
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
@@ -32,7 +32,7 @@ RESERVED_SHARE_PERCENT: Final = 85
 WIDE_SHARE_PERCENT: Final = 90
 """The share of a whole pool, and of a tenant in all pools: a tenant that has its share in one pool leaves room."""
 
-_POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE})
+_POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
 COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED}
 """Without a user, only these writes can be refused here."""
 _SESSIONS: Final = "sessions"

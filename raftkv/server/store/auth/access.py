@@ -51,7 +51,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.pools import (
     KEY_PREFIX,
     POOL_ASK,
-    POOL_ASK_LARGE,
+    POOL_ASK_EXTENDED,
     POOL_CONFIGURE,
     POOL_DELETE,
     POOL_QUEUE,
@@ -364,7 +364,7 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     POOL_DELETE: _pool_change,
     POOL_REQUEST: _pool_request,
     POOL_ASK: _pool_request,
-    POOL_ASK_LARGE: _pool_request,
+    POOL_ASK_EXTENDED: _pool_request,
     POOL_RELEASE: _pool_release,
     POOLS: _pool_read,
     POOL_QUEUE: _pool_read,

@@ -32,7 +32,7 @@ from raftkv.wire.pools import (
     FIRST_MACHINES_MAX,
     MACHINES_MAX,
     POOL_ASK,
-    POOL_ASK_LARGE,
+    POOL_ASK_EXTENDED,
     POOL_CONFIGURE,
     POOL_DELETE,
     POOL_RELEASE,
@@ -162,8 +162,8 @@ def request_grant(state: "State", command: Command) -> Answer:
     return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
 
 
-def ask_large(state: "State", command: Command) -> Answer:
-    """POOL_ASK_LARGE."""
+def ask_extended(state: "State", command: Command) -> Answer:
+    """POOL_ASK_EXTENDED."""
     answer = request_grant(state, command)
     state.upgrade_format(TEAMS_FORMAT)
     return answer
@@ -379,7 +379,7 @@ POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Answer]]] = {
     POOL_DELETE: delete_pool,
     POOL_REQUEST: request_grant,
     POOL_ASK: request_grant,
-    POOL_ASK_LARGE: ask_large,
+    POOL_ASK_EXTENDED: ask_extended,
     POOL_RELEASE: release,
     POOL_TICK: tick,
 }

@@ -7,7 +7,7 @@ import pytest
 from raftkv.client.recipes.pool import describe_shares, pool_request
 from raftkv.errors import InvalidRequest, LockLost, PermissionDenied, Unsupported
 from raftkv.server.console.pools import explain_wait
-from raftkv.wire.pools import POOL_ASK_LARGE, POOL_CONFIGURE, POOL_QUEUE_HEAD
+from raftkv.wire.pools import POOL_ASK_EXTENDED, POOL_CONFIGURE, POOL_QUEUE_HEAD
 from raftkv_cli.commands.pool import explanation
 from tests.unit.client.recipes.conftest import queued
 
@@ -22,7 +22,7 @@ START = {
 def old_members(kv, monkeypatch):
     def refusing(method):
         async def call(self, command, *rest):
-            if command[0] in (POOL_CONFIGURE, POOL_ASK_LARGE, POOL_QUEUE_HEAD):
+            if command[0] in (POOL_CONFIGURE, POOL_ASK_EXTENDED, POOL_QUEUE_HEAD):
                 raise Unsupported(f"operation {command[0]} is not known here")
             return await method(self, command, *rest)
 
