@@ -8,7 +8,7 @@
 | POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
 | POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Twice the same is the same request |
 | POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
-| POOL_ASK_EXTENDED | as POOL_ASK, for a request that avoids more than FIRST_MACHINES_MAX machines |
+| POOL_ASK_EXTENDED | as POOL_ASK. It can avoid more than FIRST_MACHINES_MAX machines, and has two options for the pools' administrators. `for_user`: the tenant is chosen and checked as if that user asked. `restart`: the request must be granted, and its run limit counts from now |
 | POOL_RELEASE | op, seq, request id, token of the grant (0: take back what still waits) |
 | POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
 | POOLS | op, flags (SERIALIZABLE) |
@@ -71,6 +71,7 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
+USER_LETTERS_MAX: Final = 128
 FIRST_MACHINES_MAX: Final = 500  # in POOL_SET_MACHINES and POOL_ASK, and in a pool of the first format
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
@@ -202,6 +203,11 @@ def _check_avoid(value: Any, most: int = FIRST_MACHINES_MAX) -> None:
         _name(name, "a machine")
 
 
+def _check_user(value: Any) -> None:
+    if type(value) is not str or not 0 < len(value) <= USER_LETTERS_MAX:
+        raise InvalidRequest(f"for_user must be the name of a user, of at most {USER_LETTERS_MAX} characters")
+
+
 SETTINGS: Final[Mapping[str, Callable[[Any], None]]] = {
     "capacity": _check_capacity,
     "threshold": _weight("the threshold"),
@@ -234,7 +240,12 @@ OPTIONS_OF_ASK: Final = {**OPTIONS, "avoid": _check_avoid}
 _OPTIONS_BY_COMMAND: Final[Mapping[int, Mapping[str, Callable[[Any], None]]]] = {
     POOL_REQUEST: OPTIONS,
     POOL_ASK: OPTIONS_OF_ASK,
-    POOL_ASK_EXTENDED: {**OPTIONS, "avoid": lambda value: _check_avoid(value, MACHINES_MAX)},
+    POOL_ASK_EXTENDED: {
+        **OPTIONS,
+        "avoid": lambda value: _check_avoid(value, MACHINES_MAX),
+        "for_user": _check_user,
+        "restart": _switch("restart"),
+    },
 }
 
 

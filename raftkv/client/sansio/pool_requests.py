@@ -50,8 +50,8 @@ def request(request_id: str, lease_id: int, demands: Demands, options: Mapping[s
 
 def ask(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
     """As `request`, but it accepts the option `avoid`, and an existing request gets the new options."""
-    is_large = len(options.get("avoid", ())) > FIRST_MACHINES_MAX
-    return [POOL_ASK_EXTENDED if is_large else POOL_ASK, 0, request_id, lease_id, demands, options]
+    is_extended = len(options.get("avoid", ())) > FIRST_MACHINES_MAX or "for_user" in options or "restart" in options
+    return [POOL_ASK_EXTENDED if is_extended else POOL_ASK, 0, request_id, lease_id, demands, options]
 
 
 def release(request_id: str, token: Revision = 0) -> Command:

@@ -48,9 +48,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         census = await others.census(job.resources)
         able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
         if job.resources and not able:
-            return (
-                f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
-            )
+            return f"No worker has what it needs: {', '.join(map(_shown_resource, job.resources.items()))}."
         drained = sorted({worker.machine for worker in able} & drains.keys())
         able = [worker for worker in able if worker.machine not in drained]
         aside = sorted({worker.machine for worker in able if worker.is_set_aside})
@@ -79,6 +77,12 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     if job.state == SUBMITTED:
         return _why_submitted(job)
     return _why_ended(job)
+
+
+def _shown_resource(resource: tuple[str, object]) -> str:
+    name, value = resource
+    is_mistakable = isinstance(value, str) and value.replace(".", "", 1).isdigit()
+    return f"{name}={value!r} (a text, not a number)" if is_mistakable else f"{name}={value}"
 
 
 async def _still_at_work(table: JobTable, job: Job) -> list[str]:

@@ -17,7 +17,7 @@ from raftkv.server.store.pools.model import ANY_TENANT, Pool
 from raftkv.server.store.pools.pools import Pools
 from raftkv.wire.commands import Command, prefix_range_end
 from raftkv.wire.identity import NEVER_OUTDATED
-from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX, grant_key
+from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX, grant_key, pool_key
 from raftkv.wire.users import ROOT
 from raftkv.wire.versions import TEAMS_FORMAT
 
@@ -30,12 +30,17 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     _, _, request_id, _, demand, options = command
     named: str = options.get("tenant", "")
     known = state.pools.requests.get(request_id)
-    if known is not None and known.user and not named:
+    if known is not None and (known.user or "restart" in options) and not named:
         named = known.tenant  # a repeated request keeps its tenant, although the default may have changed
     if not state.auth_enabled or state.cluster.format < TEAMS_FORMAT:
-        return "", named
+        return "", named or options.get("for_user", "")
     grants = state.auth.grants_of(state.user, state.auth_revision)
     pools = {name: state.pools.pools[name] for name in sorted(demand) if name in state.pools.pools}
+    if ("for_user" in options or "restart" in options) and not all(administers(grants, name) for name in pools):
+        raise PermissionDenied(
+            f"user {grants.user!r} may not ask for another user or restart a run limit: "
+            f"it needs write on {pool_key(min(pools)).decode()}"
+        )
     if known is None or known.weight != options.get("weight", 0):
         _check_weight(grants, pools, options)
     if known is not None:
@@ -56,6 +61,10 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     _, _, request_id, _, demand, options = command
     named: str = options.get("tenant", "")
     pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
+    if "for_user" in options:
+        if options["for_user"] not in auth.users:  # it was deleted after it had submitted its jobs
+            return named or options["for_user"]
+        grants = auth.grants_of(options["for_user"], NEVER_OUTDATED)
     is_administrator = all(administers(grants, name) for name in pools)
     if named and is_administrator:
         return named

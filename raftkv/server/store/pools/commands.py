@@ -141,6 +141,9 @@ def request_grant(state: "State", command: Command) -> Answer:
     pools.sync(state.mvcc.events)
     request = _request_of(state, command)
     known = pools.requests.get(request_id)
+    restarts = command[5].get("restart", False)
+    if restarts and (known is None or known.waits or known.notice_ms):
+        raise PoolRequestNotFound(f"request {request_id!r} has no grant whose run limit could begin again")
     if known is not None:
         if not known.is_same(request):
             pools_of_it = " and ".join(sorted(known.demand))
@@ -149,7 +152,7 @@ def request_grant(state: "State", command: Command) -> Answer:
                 "class: all pools share the ids, use another one"
             )
         if command[0] != POOL_REQUEST:
-            return _change_request(state, known, request)
+            return _change_request(state, known, request, restarts)
         return _granted(state.mvcc.revision, known)
     requests_max = state.cluster.settings.pool_requests_max
     if len(pools.requests) >= requests_max:
@@ -176,8 +179,8 @@ def _granted(revision: Revision, request: Request | None) -> Answer:
     return [OK, revision, request.token, *([request.machines] if request.machines else [])]
 
 
-def _change_request(state: "State", known: Request, later: Request) -> Answer:
-    changed = known.changed_to(later)
+def _change_request(state: "State", known: Request, later: Request, restarts: bool) -> Answer:
+    changed = replace(known, granted_ms=state.clock_ms) if restarts else known.changed_to(later)
     if changed == known:
         return _granted(state.mvcc.revision, known)
     state.pools.set_request(changed)

@@ -196,6 +196,23 @@ def test_a_user_cannot_escape_its_quota(settings: dict[str, Any], default: str, 
     assert [teams.ask(user, f"by-{user}", tenant="any") for user in ("dan", "root")] == ["ok", "ok"]
 
 
+def test_an_administrator_asks_for_a_user_under_the_rules_for_that_user() -> None:
+    teams = Teams(quotas={"speech": GPU, "*": GPU})
+    for name, user, tenant in (("1", "ann", "speech"), ("2", "cid", "cid"), ("3", "deleted", "deleted")):
+        assert teams.ask("dan", name, for_user=user) == teams.ask("dan", name, for_user=user) == "ok"
+        assert teams.request(name)["tenant"] == tenant
+    assert teams.ask("dan", "4", for_user="ann", tenant="ann") == DENIED
+    assert teams.ask("ann", "5", for_user="root", tenant="other") == DENIED
+
+
+def test_only_an_administrator_restarts_a_run_limit_and_only_that_of_a_grant() -> None:
+    teams = Teams(max_run_ms=1000)
+    assert [teams.ask("ann", "granted"), teams.ask("ann", "waiting")] == ["ok", "ok"]
+    assert teams.ask("ann", "granted", restart=True) == DENIED
+    answers = [teams.ask("dan", name, lease="ann", restart=True) for name in ("granted", "waiting", "missing")]
+    assert answers == ["ok", "pool_request_not_found", "pool_request_not_found"]
+
+
 @pytest.mark.parametrize(
     ("settings", "result"),
     [

@@ -9,6 +9,7 @@ a withdrawal: the start writes a value into it, and the withdrawal deletes it on
 """
 
 import asyncio
+import json
 import math
 from collections import Counter
 from contextlib import suppress
@@ -24,11 +25,21 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, GrantRecord, Kind, request_id
-from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, PoolInfo
+from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, Granted, PoolInfo
+from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Value, missing
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, NotAcquired, RaftKVError
+from raftkv.errors import (
+    InvalidRequest,
+    LeaseNotFound,
+    LockLost,
+    NotAcquired,
+    PoolRequestNotFound,
+    RaftKVError,
+    Unsupported,
+)
+from raftkv.wire.pools import grant_key
 
 JOBS: Final = "jobs"
 """Each job takes one of this resource, if the pool has it."""
@@ -51,21 +62,39 @@ def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
 def wanted_requests(startable: Mapping[Kind, int], placed: Mapping[Kind, int]) -> dict[Kind, int]:
     """How many requests each kind should have. `startable` counts its jobs, and `placed` those that have room.
 
-    The kinds are in the order of their first jobs. Each gets one request before any of its tenant gets a second one.
+    The kinds are in the order of their first jobs. Each gets one request before any of its owner gets a second one.
     """
     wanted = {kind: placed.get(kind, 0) for kind in startable}
     ahead: Counter[str] = Counter()
     for _ in range(KIND_AHEAD_MAX):
         for kind, jobs in startable.items():
-            if wanted[kind] < jobs and ahead[kind.tenant] < TENANT_AHEAD_MAX:
+            if wanted[kind] < jobs and ahead[kind.owner] < TENANT_AHEAD_MAX:
                 wanted[kind] += 1
-                ahead[kind.tenant] += 1
+                ahead[kind.owner] += 1
     return wanted
 
 
 async def share_lease(kv: ClientOperations, lease_id: int, ttl: float) -> LeaseHandle:
     """Keep the lease of a request alive beside others. `end` of the result stops that, and does not revoke it."""
     return await LeaseHandle.enter(kv, kv.lease(ttl, shared_id=lease_id), "the grant of a job")
+
+
+async def restart_run_limit(kv: ClientOperations, grant: GrantRecord) -> bool:
+    """Let the pool's `max_run` count from now, because a grant can wait long for a machine. False if it has ended."""
+    name = request_id(grant.lease)
+    entry = await kv.get_kv(grant_key(name))
+    if entry is None or entry.create_revision != grant.token:
+        return False
+    record = json.loads(entry.value)
+    if record["max_run_ms"]:
+        options = {"class": record["class"], "restart": True}
+        try:
+            await kv._write(pool_requests.ask(name, grant.lease, record["demand"], options), None)
+        except PoolRequestNotFound:
+            return False
+        except Unsupported:  # with members before 0.3.2 it counts from the grant
+            pass
+    return True
 
 
 async def revoke(kv: ClientOperations, lease_id: int) -> None:
@@ -223,9 +252,6 @@ class Requests:
     async def _hold(self, request: Request, kind: Kind, pool: PoolInfo) -> None:
         """Wait for the grant, and keep it until the pool ends it or this task is cancelled."""
         kv, name, forever, what = self._kv, request_id(request.lease), Deadline(None), f"a grant of {pool.name!r}"
-        options: dict[str, Any] = {"tenant": kind.tenant, "class": kind.priority_class, "weight": 0}
-        if request.avoid:
-            options["avoid"] = list(request.avoid)
         lease = grant = None
         try:
             if kind.workers > 1 and pool.settings.get("machines"):
@@ -235,9 +261,7 @@ class Requests:
                 key = self._keys.request(request.kind_id, request.lease)
                 record = kv.txn().if_(self._is_placer, missing(key)).then(Put(key, b"", lease=request.lease))
                 await through_outages(kv, forever, what, record.commit)
-            demands = {pool.name: demand_of(kind, pool)}
-            ask = partial(self._pool._ask, name, lease, demands, options, is_repeatable=True)
-            token, machines = await through_outages(kv, forever, what, ask)
+            token, machines = await through_outages(kv, forever, what, partial(self._send, request, kind, pool, lease))
             self._on_accepted(request)
             if not token:
                 token, machines = await self._pool._wait(name, lease, forever)
@@ -256,6 +280,18 @@ class Requests:
                 grant._close()
             if lease is not None:
                 await lease.end()
+
+    async def _send(self, request: Request, kind: Kind, pool: PoolInfo, lease: LeaseHandle) -> Granted:
+        options: dict[str, Any] = {"tenant": kind.tenant, "class": kind.priority_class, "weight": 0}
+        if request.avoid:
+            options["avoid"] = list(request.avoid)
+        demands = {pool.name: demand_of(kind, pool)}
+        ask = partial(self._pool._ask, request_id(request.lease), lease, demands, is_repeatable=True)
+        if kind.submitter:
+            # The pool chooses the tenant as it would for the user's own request, so a job cannot escape a quota.
+            with suppress(Unsupported):  # members before 0.3.2 have no such rule
+                return await ask(options | {"for_user": kind.submitter})
+        return await ask(options | {"tenant": kind.owner})
 
     def _on_accepted(self, request: Request) -> None:
         if self.refusals.pop(request.kind_id, None) is not None:

@@ -13,7 +13,7 @@ from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.jobs.batching import StartedJob
-from raftkv.client.recipes.jobs.fleet.grants import revoke, share_lease
+from raftkv.client.recipes.jobs.fleet.grants import restart_run_limit, revoke, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import QUEUED
@@ -132,6 +132,8 @@ class Start:
                 self.has_joined = await claimer.add_claim(job, claims, key, lease, *conditions, also=[rank])
                 return
             at_start.append(rank)
+        if grant is not None and not await restart_run_limit(self._kv, grant):
+            return
         self.job = await claimer.start(job, claims, lease, *conditions, key=key, also=at_start, amounts=offer.amounts)
         self._started_at = 0 if self.job is None else self.job.attempt.job.revision
 

@@ -1,9 +1,9 @@
 """Why a queued job has not started on the machines of its queue."""
 
-from typing import Mapping
+from typing import Final, Mapping
 
-from raftkv.client.recipes.base.paging import pages, read
-from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.base.paging import PAGE_KEYS, pages, read
+from raftkv.client.recipes.jobs.model import Job, id_of_queue_name, is_queue_name, queue_name
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.plan import Fleet
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, MachineRecord, kind_of, read_machines, request_id
@@ -11,6 +11,8 @@ from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
 from raftkv.client.sansio.txn import Get, Range
 from raftkv.errors import PermissionDenied, PoolRequestNotFound
+
+COMPARED_MAX: Final = 64
 
 
 async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object]) -> str:
@@ -34,13 +36,14 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
         return f"It is the next one on {names}, and starts when {amounts} is free there."
 
     pool = machines[able[0]].pool
-    if pool and (why := await _why_without_grant(table, keys, kind.id, pool)):
+    if pool and (why := await _why_without_grant(table, keys, job, pool)):
         return why
     where = f"{len(able)} machines" if len(able) > 1 else machines[able[0]].machine
     return f"It waits for {amounts} on {where}, behind the jobs that come before it."
 
 
-async def _why_without_grant(table: JobTable, keys: FleetKeys, kind_id: str, pool: str) -> str:
+async def _why_without_grant(table: JobTable, keys: FleetKeys, job: Job, pool: str) -> str:
+    kind_id = kind_of(job).id
     refusals, requests = await read(table.kv, Get(keys.refusal(kind_id)), Range(prefix=keys.requests_of(kind_id)))
     if refusals.kvs:
         return f"Pool {pool} gives it no grant: {refusals.kvs[0].value.decode(errors='replace')}."
@@ -54,8 +57,28 @@ async def _why_without_grant(table: JobTable, keys: FleetKeys, kind_id: str, poo
             continue
         except PermissionDenied:
             return f"{waits}, which this user may not see."
-        if not request.token:
-            # The request is that of the next job with this owner, class and resources, which may be another one.
-            first = f"{waits}. The next request for jobs like it, {request.id}, is {request.reason}."
-            return " ".join(filter(None, [first, *describe_shares(request), describe_latest_start(request)]))
+        if request.token:
+            continue
+        if await _may_be_behind_its_kind(table, job):
+            first = f"{waits}, behind other jobs like it. The request for the first one is {request.reason}."
+            return " ".join([first, *describe_shares(request)])
+        first = f"{waits}: its request {request.id} is {request.reason}."
+        # After the pool's `max_wait` the placer asks again, so the job does not fail, but has lost its place.
+        limits = request.details.get("latest_start", {})
+        ends_first = 0 < limits.get("max_wait_ms", 0) <= limits.get("wait_ms", 0)
+        latest = "" if ends_first else describe_latest_start(request)
+        return " ".join(filter(None, [first, *describe_shares(request), latest]))
     return ""
+
+
+async def _may_be_behind_its_kind(table: JobTable, job: Job) -> bool:
+    """Whether an earlier job gets the next grant for this kind. Also True if there are too many to tell."""
+    index = table.prefix + b"q/"
+    (before,) = await read(table.kv, Range(index, index + queue_name(job), limit=PAGE_KEYS, counted=False))
+    # The value of an entry tells jobs with different resources apart.
+    value = b"%d" % job.index_workers if job.index_workers > 1 else b""
+    names = [entry.key[len(index) :] for entry in before.kvs if entry.value == value]
+    ids = [id_of_queue_name(name) for name in names if is_queue_name(name)]
+    if before.more or len(ids) > COMPARED_MAX:
+        return True
+    return any(other is not None and kind_of(other) == kind_of(job) for other in await table.find_all(ids))

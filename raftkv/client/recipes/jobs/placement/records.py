@@ -70,6 +70,11 @@ class Kind(NamedTuple):
     workers: int
     resources: tuple[tuple[str, Any], ...]
     failed_on: tuple[str, ...]
+    submitter: str = ""
+
+    @property
+    def owner(self) -> str:
+        return self.tenant or self.submitter
 
     @property
     def id(self) -> str:
@@ -79,7 +84,7 @@ class Kind(NamedTuple):
 
 def kind_of(job: Job) -> Kind:
     resources = tuple(sorted(job.resources.items()))
-    return Kind(job.owner, job.priority_class, job.workers, resources, tuple(job.failed_on))
+    return Kind(job.tenant, job.priority_class, job.workers, resources, tuple(job.failed_on), job.submitter)
 
 
 def request_id(lease: int) -> str:

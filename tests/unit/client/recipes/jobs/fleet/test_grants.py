@@ -1,6 +1,7 @@
 """Machines with a pool: a job starts only with a grant."""
 
 import asyncio
+import re
 from collections import Counter
 from random import Random
 
@@ -26,7 +27,11 @@ async def test_a_job_over_its_quota_holds_no_machine(site):
     await asyncio.sleep(2)
     assert site.places() == {"s0": "a", "v": "a"}
     assert (await site.jobs.show("s1")).state == "queued"
-    assert "is over the quota of its tenant" in await site.jobs.explain("s1")
+    assert re.search("its request job-.* is over the quota of its tenant", await site.jobs.explain("s1"))
+    assert await site.jobs.explain("s2") == (
+        "It waits for a grant of pool p, behind other jobs like it. "
+        "The request for the first one is over the quota of its tenant."
+    )
     assert Counter(request.state for request in await pool.queue()) == {"granted": 2, "waiting": 8}
     await site.until(lambda: site.places() == {"s1": "a", "v": "a"}, 20)
 
@@ -125,6 +130,16 @@ async def test_a_job_is_told_of_the_pools_run_limit(site):
     assert (await site.jobs.wait("x")).state == "failed"
     reason, is_lost, seconds = site.runs[0].interruption
     assert (reason, is_lost, round(seconds)) == ("it has reached the max_run of the pool", False, 5)
+
+
+@in_virtual_time
+async def test_the_pools_run_limit_counts_from_the_start_of_a_job_whose_grant_has_waited(site):
+    pool = await pool_of(site, {"gpu": 16}, max_run=20)
+    await with_machines(site, "a", "b", pool="p")
+    await site.jobs.submit_all([job("1", 17, gpu=6), job("2", 17, gpu=6), job("x", 12, gpu=4, attempts=1, tenant="t")])
+    await asyncio.sleep(2)
+    assert ((await pool.info()).used, len(site.running)) == ({"gpu": 16}, 2)
+    assert (await site.jobs.wait("x")).state == "succeeded"
 
 
 @in_virtual_time
