@@ -32,7 +32,7 @@ from raftkv.wire.pools import (
     FIRST_MACHINES_MAX,
     MACHINES_MAX,
     POOL_ASK,
-    POOL_ASK_LARGE,
+    POOL_ASK_EXTENDED,
     POOL_CONFIGURE,
     POOL_DELETE,
     POOL_RELEASE,
@@ -141,6 +141,9 @@ def request_grant(state: "State", command: Command) -> Answer:
     pools.sync(state.mvcc.events)
     request = _request_of(state, command)
     known = pools.requests.get(request_id)
+    restarts = command[5].get("restart", False)
+    if restarts and (known is None or known.waits or known.notice_ms):
+        raise PoolRequestNotFound(f"request {request_id!r} has no grant whose run limit could begin again")
     if known is not None:
         if not known.is_same(request):
             pools_of_it = " and ".join(sorted(known.demand))
@@ -149,7 +152,7 @@ def request_grant(state: "State", command: Command) -> Answer:
                 "class: all pools share the ids, use another one"
             )
         if command[0] != POOL_REQUEST:
-            return _change_request(state, known, request)
+            return _change_request(state, known, request, restarts)
         return _granted(state.mvcc.revision, known)
     requests_max = state.cluster.settings.pool_requests_max
     if len(pools.requests) >= requests_max:
@@ -162,8 +165,8 @@ def request_grant(state: "State", command: Command) -> Answer:
     return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
 
 
-def ask_large(state: "State", command: Command) -> Answer:
-    """POOL_ASK_LARGE."""
+def ask_extended(state: "State", command: Command) -> Answer:
+    """POOL_ASK_EXTENDED."""
     answer = request_grant(state, command)
     state.upgrade_format(TEAMS_FORMAT)
     return answer
@@ -176,8 +179,8 @@ def _granted(revision: Revision, request: Request | None) -> Answer:
     return [OK, revision, request.token, *([request.machines] if request.machines else [])]
 
 
-def _change_request(state: "State", known: Request, later: Request) -> Answer:
-    changed = known.changed_to(later)
+def _change_request(state: "State", known: Request, later: Request, restarts: bool) -> Answer:
+    changed = replace(known, granted_ms=state.clock_ms) if restarts else known.changed_to(later)
     if changed == known:
         return _granted(state.mvcc.revision, known)
     state.pools.set_request(changed)
@@ -379,7 +382,7 @@ POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Answer]]] = {
     POOL_DELETE: delete_pool,
     POOL_REQUEST: request_grant,
     POOL_ASK: request_grant,
-    POOL_ASK_LARGE: ask_large,
+    POOL_ASK_EXTENDED: ask_extended,
     POOL_RELEASE: release,
     POOL_TICK: tick,
 }
