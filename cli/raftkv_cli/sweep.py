@@ -2,21 +2,37 @@
 
 import os
 import sys
+import threading
 from collections import Counter
 from dataclasses import asdict
-from typing import Any, Sequence
+from typing import Any, Callable, Mapping, Sequence
 
 from raftkv import JobSummary
+from raftkv.client.blocking.jobs import Jobs
+from raftkv.errors import RaftKVError
 from raftkv_cli.output import is_terminal, write_message
+from raftkv_cli.spec import Failed
 
 BAR_WIDTH = 24
 LINES = 10
 """Without a terminal, the progress is reported after each such part of the jobs."""
+IDLE_S = 5.0
+"""When no job has run for so long, the reason is reported."""
 
 
 def commands_in(text: str) -> list[str]:
-    """The lines of a sweep's file, without blanks around them, and without empty lines and comments."""
-    return [line for line in map(str.strip, text.split("\n")) if line and not line.startswith("#")]
+    """The lines of a sweep's file, without blanks around them, and without empty lines and comments.
+
+    Raises Failed for a line that a shell would continue in the next one.
+    """
+    commands = []
+    for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+        if not line or line.startswith("#"):
+            continue
+        if (len(line) - len(line.rstrip("\\"))) % 2:
+            raise Failed(f"line {number} ends with a backslash, but each line is a job: write the command in one line")
+        commands.append(line)
+    return commands
 
 
 def job_ids(sweep: str, payloads: Sequence[str]) -> list[str]:
@@ -54,21 +70,66 @@ def with_bar(summary: JobSummary) -> str:
     return f"[{bar[:BAR_WIDTH]:.<{BAR_WIDTH}}] {summary_line(summary)}"
 
 
-class ProgressReport:
-    """Shows the progress on standard error: one line that is redrawn on a terminal, and a few plain lines otherwise."""
+def why_none_runs(jobs: Jobs, labels: Mapping[str, str]) -> str:
+    """Why the first waiting job with these labels does not run; "" if there is none."""
+    waiting = jobs.list(state="queued", labels=labels, limit=1) or jobs.scan(state="submitted", labels=labels)
+    first = min((job for job in waiting if not job.is_recurring), key=lambda job: job.order, default=None)
+    why = jobs.explain(first.id) if first else ""
+    return f"no job runs, and {first.id} waits: {why}" if first and why else ""
 
-    def __init__(self) -> None:
+
+class ProgressReport:
+    """Shows the progress on standard error: one line that is redrawn on a terminal, and a few plain lines otherwise.
+
+    `why` says why no job runs. Another thread calls it, because the wait reports only changes.
+    """
+
+    def __init__(self, why: Callable[[], str] = str) -> None:
+        self._why = why
+        self._summary = JobSummary()
+        self._has_run = False
+        """Whether a job has run since the last check."""
+        self._writing = threading.Lock()
+        self._is_over = threading.Event()
         self._is_redrawn = is_terminal() and os.environ.get("TERM") != "dumb"
         self._last: tuple[int, bool] | None = None
 
     def __enter__(self) -> "ProgressReport":
+        threading.Thread(target=self._explain_once, daemon=True).start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self._is_redrawn:
-            self._draw("")
+        with self._writing:
+            self._is_over.set()
+            if self._is_redrawn:
+                self._draw("")
 
     def show(self, summary: JobSummary) -> None:
+        with self._writing:
+            self._has_run |= bool(
+                self._summary.total and (self._summary.running or summary.ended > self._summary.ended)
+            )
+            self._summary = summary
+            self._show(summary)
+
+    def _explain_once(self) -> None:
+        while not self._is_over.wait(IDLE_S):
+            with self._writing:
+                is_idle = self._summary.total and not (self._has_run or self._summary.running)
+                self._has_run = False
+            try:
+                why = self._why() if is_idle else ""
+            except RaftKVError:
+                continue  # the wait itself reports an outage
+            with self._writing:
+                if why and not (self._is_over.is_set() or self._has_run or self._summary.running):
+                    if self._is_redrawn:
+                        self._draw("")
+                    write_message("job", why)
+                    self._show(self._summary)
+                    return
+
+    def _show(self, summary: JobSummary) -> None:
         step = LINES * summary.ended // summary.total, summary.ended > summary.succeeded
         if self._is_redrawn:
             self._draw(with_bar(summary))

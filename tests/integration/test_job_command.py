@@ -85,6 +85,20 @@ def test_results_of_earlier_versions_need_not_be_text(healthy, job, result, show
     assert job("wait", "a") == (0, shown, "")
 
 
+def test_a_sweep_says_what_it_cannot_do(job):
+    first = job("submit", "--sweep", "lr", stdin=b"train 1")[1].strip()
+    error = job("submit", "--sweep", "lr", "--hold", stdin=b"train 1")[2]
+    assert "'train 1' is in the sweep with other options" in error and "another id" not in error
+    for action, name in (("cancel", "typo"), ("retry", "lr")):
+        code, out, error = job(action, "--sweep", name)
+        assert (code, out) == (3, "") and f"nothing to {action}" in error and f"matches sweep={name}" in error
+    job("submit", "best", "--id", "best", "--needs-label", "sweep=lr")
+    job("cancel", first)
+    job("remove", first)
+    assert "Once that job exists again" in job("show", "best")[1]
+    assert job("retry", "best")[0] == 3
+
+
 def test_a_sweep_from_a_file(job, tmp_path):
     file = tmp_path / "commands.txt"
     file.write_bytes(b"\xef\xbb\xbftrain 1\r\n# later\r\n\r\n  train 2\r\ntrain 2\r\n")

@@ -17,7 +17,7 @@ from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.cron import next_run_text
 from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, Job
-from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
+from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes, sweep
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -64,6 +64,13 @@ DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", 
 PRIORITY = integer_at_least(-(10**9), 10**9)
 TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
 GRACE = grace_option("the claim is lost").of("claim")
+CHANGED = {
+    "cancel": "waits or runs",
+    "release": "waits for its release, a time or other jobs",
+    "retry": "can be retried",
+    "remove": "has ended",
+}
+"""Which jobs an action on many changes, for messages."""
 PATH_BYTES_MAX = 4096
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
@@ -220,6 +227,11 @@ def submit(call: Call) -> None:
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
+        if name and (existing := error.details.get("existing")):
+            raise InvalidRequest(
+                f"the line {shortened(payloads[ids.index(existing)])!r} is in the sweep with other options, as job "
+                f"{existing}: use the same options or another name for the sweep, or cancel and remove its jobs first"
+            ) from None
         if error.may_have_happened and not (job_id or name) and len(new) > 1:
             write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
         raise
@@ -290,7 +302,9 @@ def show(call: Call) -> None:
         write_json(asdict(job) | {"why": why, "owner": job.owner})
         return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
-    if why and job.has_ended and job.state != "succeeded" and not job.is_recurring:
+    if why and job.state == "failed" and job.unmet:
+        why = f"{why} Once that job exists again, {run_again(call, job.id)}. Or remove this job and submit it anew."
+    elif why and job.has_ended and job.state != "succeeded" and not job.is_recurring:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
@@ -445,6 +459,14 @@ def change(call: Call) -> int:
     if chosen_by:
         changed = jobs_of(call).change_all(action, **filters(call))  # type: ignore[arg-type]
         call.show(changed, changed)
+        if not changed:
+            given = filters(call)
+            pairs = [*(given.pop("labels") or {}).items(), *given.items()]
+            chosen = ",".join(f"{name}={text}" for name, text in pairs if text is not None)
+            queue = call.text("--queue", "jobs")
+            write_message(
+                "job", f"nothing to {action}: no job of queue {queue!r} matches {chosen} and {CHANGED[action]}"
+            )
         return exit_codes.OK if changed else exit_codes.NOT_FOUND
     job: Job | None = getattr(jobs_of(call), action)(call.arguments["ID"])
     if job is None:
@@ -496,8 +518,9 @@ def wait(call: Call) -> None:
 
 def wait_all(call: Call, chosen: dict[str, str]) -> None:
     """Raises Failed unless all jobs with these labels have succeeded, and JobNotFound if there is none."""
-    with sweep.ProgressReport() as report:
-        summary = jobs_of(call).wait_all(labels=chosen, on_progress=report.show)
+    jobs = jobs_of(call)
+    with sweep.ProgressReport(lambda: sweep.why_none_runs(jobs, chosen)) as report:
+        summary = jobs.wait_all(labels=chosen, on_progress=report.show)
     call.show(sweep.summary_document(summary), sweep.summary_line(summary))
     if summary.has_succeeded:
         return

@@ -2,9 +2,14 @@
 
 import os
 import sys
+import threading
+
+import pytest
 
 from raftkv import JobSummary
-from raftkv_cli.sweep import ProgressReport, with_bar
+from raftkv_cli import sweep
+from raftkv_cli.spec import Failed
+from raftkv_cli.sweep import ProgressReport, commands_in, with_bar
 
 
 def test_one_failure_among_thousands_is_in_the_bar():
@@ -31,3 +36,25 @@ def test_a_terminal_gets_one_line_that_is_cleared_at_the_end(monkeypatch):
         while text.count(b"\x1b[K") < 2:
             text += shown.read(1000)
     assert text == b"\r[........................] 0 of 2 ended: 2 queued\x1b[K\r\x1b[K"
+
+
+def test_it_says_once_why_no_job_runs(monkeypatch):
+    said, has_said = [], threading.Event()
+    monkeypatch.setattr(sweep, "IDLE_S", 0.001)
+    monkeypatch.setattr(
+        sweep, "write_message", lambda _, text: (said.append(text), text == "paused" and has_said.set())
+    )
+    with ProgressReport(lambda: "paused") as report:
+        report.show(JobSummary(running=1, queued=1))
+        assert not has_said.wait(0.02)
+        report.show(JobSummary(succeeded=1, queued=1))
+        assert has_said.wait(10)
+        has_said.clear()
+        assert not has_said.wait(0.02)
+    assert said.count("paused") == 1
+
+
+def test_a_line_that_a_shell_would_continue_is_refused():
+    assert commands_in("# a \\\necho \\\\\n") == ["echo \\\\"]
+    with pytest.raises(Failed, match="line 2 ends with a backslash"):
+        commands_in("true\necho a \\\r\n  --lr 1\n")

@@ -4,7 +4,12 @@ from contextlib import suppress
 from typing import AsyncIterator, Callable, Final, Literal, Mapping, Sequence
 
 from raftkv.client.recipes.base.paging import page, ranges_of
-from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.dependencies import (
+    check_needed_labels,
+    read_dependencies,
+    recheck_dependencies,
+    retried,
+)
 from raftkv.client.recipes.jobs.failure_count import counted_prefix, sweep_name
 from raftkv.client.recipes.jobs.model import QUEUED, RETRIED, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, Change, JobTable, batches
@@ -16,13 +21,10 @@ Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "cancel": lambda job: not job.has_ended,
     "release": lambda job: job.state == SUBMITTED and not job.is_recurring,
-    "retry": lambda job: job.state in RETRIED and not job.is_recurring,
+    "retry": lambda job: job.state in RETRIED,
     "remove": lambda job: job.has_ended,
 }
-"""Which jobs an action on all changes.
-
-A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
-"""
+"""Which jobs an action on all changes."""
 
 
 class ConditionFailed(Exception):
@@ -32,11 +34,16 @@ class ConditionFailed(Exception):
 class BulkChange:
     """One call of `change_all`. `who` is the caller's name in the history.
 
-    `note`: why the jobs are cancelled, for their history. `conditions`: they have to hold for each batch.
+    `note`: why a job is cancelled, for its history. `conditions`: they have to hold for each batch.
     """
 
     def __init__(
-        self, table: JobTable, action: Action, who: str, note: str = "", conditions: Sequence[Compare] = ()
+        self,
+        table: JobTable,
+        action: Action,
+        who: str,
+        note: Callable[[Job], str] = lambda _: "",
+        conditions: Sequence[Compare] = (),
     ) -> None:
         self._note = note
         self._conditions = conditions
@@ -47,8 +54,23 @@ class BulkChange:
         self._changed: dict[str, int] = {}
         """The order of submission, by id."""
 
-    async def apply(self, jobs: AsyncIterator[Job], *, spares_running: bool = False) -> list[str]:
-        """Change those of the jobs for which it is possible. Returns their ids, in the order of submission."""
+    async def apply(self, scan: Callable[[], AsyncIterator[Job]], *, spares_running: bool = False) -> list[str]:
+        """Change the jobs of `scan()` for which it is possible. Returns their ids, in the order of submission."""
+        places, sweeps = await self._choose(scan())
+        # The counts go first, or the next failure would cancel the retried jobs again.
+        prefixes = [counted_prefix(self._table.prefix, sweep) for sweep in sorted(sweeps)]
+        for prefix in prefixes:
+            await self._table.kv.delete_prefix(prefix)
+        if prefixes:  # `max_failures` may have cancelled further jobs since the scan, and has stopped only now
+            places, _ = await self._choose(scan())
+        ids = sorted(places, key=lambda job_id: (places[job_id], job_id))
+        running = await self._change(ids, spares_running=self._action == "cancel")
+        if not spares_running:
+            await self._change(running, spares_running=False)
+        return sorted(self._changed, key=self._changed.__getitem__)
+
+    async def _choose(self, jobs: AsyncIterator[Job]) -> tuple[dict[str, tuple[int, int]], set[bytes]]:
+        """The place of each job to change, by its id, and the sweeps whose count of failures starts again."""
         # Only the ids are kept, because the documents of a large queue do not fit into memory.
         places, sweeps = {}, set()
         async for job in jobs:
@@ -56,13 +78,7 @@ class BulkChange:
                 places[job.id] = self._place(job)
                 if job.max_failures and self._action == "retry":
                     sweeps.add(sweep_name(job))
-        for sweep in sorted(sweeps):  # first, or the next failure would cancel the retried jobs again
-            await self._table.kv.delete_prefix(counted_prefix(self._table.prefix, sweep))
-        ids = sorted(places, key=lambda job_id: (places[job_id], job_id))
-        running = await self._change(ids, spares_running=self._action == "cancel")
-        if not spares_running:
-            await self._change(running, spares_running=False)
-        return sorted(self._changed, key=self._changed.__getitem__)
+        return places, sweeps
 
     def _place(self, job: Job) -> tuple[int, int]:
         """Its place in the order of the changes."""
@@ -113,12 +129,13 @@ class BulkChange:
 
     async def _changes(self, jobs: Sequence[Job]) -> list[Change]:
         if self._action == "cancel":
-            return [Change(job, job.cancelled(self._who, self._note)) for job in jobs]
+            return [Change(job, job.cancelled(self._who, self._note(job))) for job in jobs]
         if self._action == "release":
             return [Change(job, job.released(self._who)) for job in jobs]
         known, changes = await read_dependencies(self._table, jobs), []
         for job in jobs:
             with suppress(JobNotFound):  # a job that it needs was removed
+                await check_needed_labels(self._table, job)
                 known[job.id] = retried(job, known, self._who)
                 changes.append(Change(job, known[job.id]))
         return changes

@@ -19,8 +19,8 @@ def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) ->
     """The jobs for which this one has to wait. Raises JobNotFound when one is neither in `known` nor in `done`."""
     needs, waits_for = set(job.needs), []
     for other in sorted({*needs, *job.follows}):
-        if is_label_entry(other):
-            waits_for += [other] * (other not in done)
+        if is_label_entry(other):  # jobs that have only ended may have been retried since
+            waits_for += [other] * (other not in done or other not in needs)
         elif other not in known:
             if other not in done:
                 raise JobNotFound(f"there is no job {other!r}, for which this job waits")
@@ -36,6 +36,18 @@ def check_chain(job: Job, known: Mapping[str, Job]) -> None:
             raise JobNotFound(f"there is no job {name!r}, which this job needs")
         if not known[name].cron:
             raise InvalidRequest(f"a job with cron can need only jobs with cron, and {name!r} has none")
+
+
+async def check_needed_labels(table: JobTable, job: Job) -> None:
+    """Raises JobNotFound when a job that this ended one still needed by its labels was removed."""
+    for entry in job.unmet:
+        if is_label_entry(entry) and entry in job.needs:
+            states = await table.states(await label_waits.awaited_ids(table, label_waits.wait_of(job, entry)))
+            if removed := [other for other, state in states.items() if state is None]:
+                raise JobNotFound(
+                    f"there is no job {removed[0]!r}, for which this job waits: submit that one again, "
+                    "or remove this job and submit it anew"
+                )
 
 
 def retried(job: Job, known: Mapping[str, Job], who: str) -> Job:

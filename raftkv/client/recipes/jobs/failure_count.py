@@ -13,6 +13,10 @@ from raftkv.client.sansio.txn import Delete, Operation, Put
 
 FAILURES: Final = (FAILED, TIMED_OUT)
 UNCHECKED: Final = b"raftkv.sweeps/failed/"
+EXPIRES: Final = b"expires"
+"""The value of the key of a job with `keep_failed`. Such a key also counts without its job."""
+OUTLASTS_S: Final = 7 * 24 * 3600.0
+"""It stays so much longer than the job. It needs an end, because no client is there when the last job expires."""
 
 
 def sweep_labels(job: Job) -> dict[str, str]:
@@ -29,17 +33,26 @@ def counted_prefix(prefix: bytes, sweep: bytes) -> bytes:
     return prefix + b"raftkv.failed/" + sweep + b"/"
 
 
+def counted_key(prefix: bytes, job: Job) -> bytes:
+    return counted_prefix(prefix, sweep_name(job)) + job.id.encode()
+
+
+def counted_s(job: Job) -> float:
+    """For how long the failure of a job counts, in seconds. 0: as long as the job exists, or not at all."""
+    return job.keep_failed + OUTLASTS_S if job.max_failures and job.keep_failed and job.state in FAILURES else 0.0
+
+
 def count_changes(prefix: bytes, old: Job, new: Job | None, expiry: int = 0) -> Sequence[Operation]:
     """What a change of a job with `max_failures` does to the count. `new` is None for a job that is removed.
 
-    `expiry`: the lease of the document, whose end has to remove the job's key, too.
+    `expiry`: a lease for `counted_s`, if the job has such a time.
     """
     has_failed = new is not None and new.state in FAILURES
     if has_failed == (old.state in FAILURES):
         return ()
-    sweep = sweep_name(old)
-    key = counted_prefix(prefix, sweep) + old.id.encode()
+    key = counted_key(prefix, old)
     if not has_failed:
         return [Delete(key)]
     # Each job has its own request, because one transaction must not write a key twice.
-    return [Put(key, "", lease=expiry), Put(prefix + UNCHECKED + sweep + b"/" + old.id.encode(), str(old.max_failures))]
+    request = prefix + UNCHECKED + sweep_name(old) + b"/" + old.id.encode()
+    return [Put(key, EXPIRES if expiry else b"", lease=expiry), Put(request, str(old.max_failures))]

@@ -40,7 +40,12 @@ from raftkv.client.recipes.jobs.batching import Batcher, Slots, StartedJob
 from raftkv.client.recipes.jobs.bulk import IS_POSSIBLE, Action, BulkChange
 from raftkv.client.recipes.jobs.choice import JobChoice
 from raftkv.client.recipes.jobs.claiming import Held, JobClaimer
-from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.dependencies import (
+    check_needed_labels,
+    read_dependencies,
+    recheck_dependencies,
+    retried,
+)
 from raftkv.client.recipes.jobs.drain import DrainedMachine
 from raftkv.client.recipes.jobs.model import SUCCEEDED, Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
@@ -413,6 +418,7 @@ class AsyncJobs(AsyncWorkQueue):
         """
         while True:
             job = await self._table.get(job_id)
+            await check_needed_labels(self._table, job)
             known = await read_dependencies(self._table, [job])
             written = await self._table.write(job, retried(job, known, self._worker))
             if written is not None:
@@ -486,16 +492,21 @@ class AsyncJobs(AsyncWorkQueue):
         """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        A retry starts the count for `max_failures` again.
+        A retry starts the count for `max_failures` again. By `labels` or `owner` it also restarts recurring jobs.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
         if action not in IS_POSSIBLE:
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
         if state is None and not labels and not owner:
             raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")
-        return await BulkChange(self._table, action, self._worker).apply(
-            self.scan(state=state, labels=labels, owner=owner)
-        )
+
+        async def chosen() -> AsyncIterator[Job]:
+            async for job in self.scan(state=state, labels=labels, owner=owner):
+                # A retry by state alone would restart each recurring job that anybody has ever stopped.
+                if not (job.is_recurring and action == "retry") or labels or owner:
+                    yield job
+
+        return await BulkChange(self._table, action, self._worker).apply(chosen)
 
     async def prioritize(self, job_id: str, priority: int) -> Job:
         """Give a job another priority. For a running one it holds from its next attempt on.

@@ -14,7 +14,7 @@
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
 | `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see needs_index.py and kinds.py |
-| `raftkv.awaited/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (failure_count.py), and what the upkeep has to check for both |
+| `raftkv.awaited/`, `raftkv.followed/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (failure_count.py), and what the upkeep has to check for both |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |

@@ -6,6 +6,8 @@ stays small, and is written once when the last of them ends. Older clients find 
 Each awaited job has two keys, which are written before the waiting job is. The entry in `w/` makes its end call
 `tell`. The key in `raftkv.awaited/` is the truth: the wait is over when none is left. Clients up to version 0.3.1 do
 not know these keys, so the upkeep checks the waits that `raftkv.sweeps/waiting/` lists (sweeps.py).
+
+A job that is followed also has a key in `raftkv.followed/` until it succeeds, because a retry can undo any other end.
 """
 
 import re
@@ -23,7 +25,7 @@ from raftkv.wire.commands import COMPARE_CREATE, EQUAL, prefix_range_end
 LABEL: Final = "label/"
 WAITING: Final = b"raftkv.sweeps/waiting/"
 ENTRY_VALUE: Final = b"raftkv label wait"
-REGISTERED_AT_ONCE: Final = 50
+REGISTERED_AT_ONCE: Final = 40
 CHECKED_AT_ONCE: Final = 128
 
 _NAME: Final = re.compile(rb"raftkv\.(\d{1,20})\.(needs|follows)\.([^/]+)")
@@ -76,6 +78,9 @@ class LabelWait(NamedTuple):
     def awaited_prefix(self, prefix: bytes) -> bytes:
         return prefix + b"raftkv.awaited/" + self.name + b"/"
 
+    def followed_prefix(self, prefix: bytes) -> bytes:
+        return prefix + b"raftkv.followed/" + self.name + b"/"
+
     def listed_key(self, prefix: bytes) -> bytes:
         return prefix + WAITING + self.name
 
@@ -100,20 +105,46 @@ def wait_named(key: KeyValue) -> LabelWait | None:
 
 async def register(table: Table, wait: LabelWait, awaited: Sequence[str]) -> None:
     """Write the keys of the awaited jobs. If the waiting job is never written, each goes when its job succeeds."""
-    prefix = wait.awaited_prefix(table.prefix)
+    prefixes = [wait.awaited_prefix(table.prefix)]
+    if not wait.needs_success:
+        prefixes.append(wait.followed_prefix(table.prefix))
     for first in range(0, len(awaited), REGISTERED_AT_ONCE):
         keys = [
             key
             for other in awaited[first : first + REGISTERED_AT_ONCE]
-            for key in (prefix + other.encode(), table.need_prefix(other) + wait.name)
+            for key in (*(prefix + other.encode() for prefix in prefixes), table.need_prefix(other) + wait.name)
         ]
         await table.kv.txn().then(*(Put(key, ENTRY_VALUE) for key in keys)).commit()
 
 
 async def awaited_ids(table: Table, wait: LabelWait) -> list[str]:
     """The jobs that are still awaited."""
-    prefix = wait.awaited_prefix(table.prefix)
-    return [as_id(kv.key[len(prefix) :]) async for kvs in pages(table.kv, prefix, keys_only=True) for kv in kvs]
+    return await _ids(table, wait.awaited_prefix(table.prefix))
+
+
+async def _ids(table: Table, prefix: bytes) -> list[str]:
+    found = pages(table.kv, prefix, keys_only=True)
+    return [job_id async for kvs in found for kv in kvs if (job_id := as_id(kv.key[len(prefix) :]))]
+
+
+async def follow_again(table: Table, job: Job) -> list[str]:
+    """The entries of `follows` with a job that was retried after its end. It registers such jobs of labels again."""
+
+    async def unended(ids: Sequence[str]) -> list[str]:
+        found: list[str] = []
+        for first in range(0, len(ids), CHECKED_AT_ONCE):
+            others = await table.find_all(ids[first : first + CHECKED_AT_ONCE])
+            # A later job with the same id is not the one that was followed, and may itself wait for this one.
+            found += [other.id for other in others if other and not other.has_ended and other.order < job.order]
+        return found
+
+    entries = await unended([each for each in job.follows if not is_label_entry(each)])
+    for entry in filter(is_label_entry, job.follows):
+        wait = wait_of(job, entry)
+        if retried := await unended(await _ids(table, wait.followed_prefix(table.prefix))):
+            await register(table, wait, retried)
+            entries.append(entry)
+    return entries
 
 
 async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -> bool:
@@ -132,7 +163,9 @@ async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -
     # The keys of the last job go together with the change of the waiting one, so that no failure comes between them.
     is_last = [_is_empty(prefix, key), _is_empty(key + b"\0", prefix_range_end(prefix))]
     deletions = [Delete(key), Delete(trigger)]
-    if (await table.kv.txn().if_(*is_last).else_(*deletions).commit()).succeeded:
+    is_final = not wait.needs_success and state in (SUCCEEDED, None)
+    final = [Delete(wait.followed_prefix(table.prefix) + awaited.encode())] if is_final else []
+    if (await table.kv.txn().if_(*is_last).then(*final).else_(*final, *deletions).commit()).succeeded:
         await _end(table, wait, is_last, deletions)
     return True
 
@@ -162,10 +195,12 @@ async def keep_up(table: Table, wait: LabelWait, start: bytes, *, to_the_end: bo
     # A job that was cancelled waits again after a retry, so its keys are kept up to date.
     if job is not None and wait.entry_in(job, (*job.waits_for, *job.unmet)):
         return await check(table, wait, start, to_the_end=to_the_end)
-    prefix = wait.awaited_prefix(table.prefix)
+    if job is not None and job.state != SUCCEEDED and wait.entry_in(job, job.follows):
+        return b""  # it may be retried together with the jobs that it has followed
+    prefixes = wait.awaited_prefix(table.prefix), wait.followed_prefix(table.prefix)
     is_same = ModRevision(table.job_key(wait.job_id)) == (job.revision if job else 0)
-    deletions = Delete(prefix, prefix_range_end(prefix)), Delete(wait.listed_key(table.prefix))
-    await table.kv.txn().if_(is_same).then(*deletions).commit()
+    deletions = [Delete(prefix, prefix_range_end(prefix)) for prefix in prefixes]
+    await table.kv.txn().if_(is_same).then(*deletions, Delete(wait.listed_key(table.prefix))).commit()
     return b""
 
 
@@ -181,10 +216,13 @@ async def _end(table: Table, wait: LabelWait, is_over: Sequence[Compare], deleti
         job, entry = found
         note = f"all jobs with {entry.removeprefix(LABEL)} have {'succeeded' if wait.needs_success else 'ended'}"
         changed = job.without_wait(NO_WORKER, note, waits_for=[other for other in job.waits_for if other != entry])
-        if await table.write(job, changed, *is_over, also=[*deletions, Delete(wait.listed_key(table.prefix))]):
+        followed = wait.followed_prefix(table.prefix)
+        is_unused = wait.needs_success or not (await table.kv.range(prefix=followed, limit=1, keys_only=True)).kvs
+        unlisted = [Delete(wait.listed_key(table.prefix))] if is_unused else []
+        if await table.write(job, changed, *is_over, also=[*deletions, *unlisted]):
             return
         if not (await table.kv.txn().if_(*is_over).commit()).succeeded:
-            break  # the submitter has registered further jobs meanwhile
+            break  # further jobs were registered meanwhile, by the submitter or after their retry
     if deletions:
         await table.kv.txn().then(*deletions).commit()
 

@@ -208,6 +208,11 @@ class NewJob:
                 raise InvalidRequest(f"{what} takes the ids of jobs: pass labels as {what}_labels")
         if as_integer(self.max_failures, "max_failures") < 0:
             raise InvalidRequest(f"max_failures must be 0 (no limit) or more, not {self.max_failures}")
+        if self.max_failures and (self.every or self.cron):
+            raise InvalidRequest(
+                "max_failures cannot be combined with every or cron, because the failures of all runs would add up: "
+                "let the recurring job submit a sweep with a new name each time"
+            )
         if self.max_failures and not (self.labels or {}).keys() - job_model.TRACE:
             raise InvalidRequest("max_failures needs labels: it counts the failures of the jobs with the same labels")
 

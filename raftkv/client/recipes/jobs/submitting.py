@@ -409,4 +409,7 @@ def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[
 def _check_same(existing: Job, job: Job) -> None:
     """Raises InvalidRequest unless both were submitted with the same arguments."""
     if not existing.is_same(job):
-        raise InvalidRequest(f"job {job.id!r} already exists with other arguments: submit this one with another id")
+        raise InvalidRequest(
+            f"job {job.id!r} already exists with other arguments: submit this one with another id",
+            details={"existing": job.id},
+        )

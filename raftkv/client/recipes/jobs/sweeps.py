@@ -11,7 +11,14 @@ from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs.bulk import BulkChange, ConditionFailed
-from raftkv.client.recipes.jobs.failure_count import FAILURES, UNCHECKED, counted_prefix, sweep_labels, sweep_name
+from raftkv.client.recipes.jobs.failure_count import (
+    EXPIRES,
+    FAILURES,
+    UNCHECKED,
+    counted_prefix,
+    sweep_labels,
+    sweep_name,
+)
 from raftkv.client.recipes.jobs.label_waits import LabelWait
 from raftkv.client.recipes.jobs.listing import Listing
 from raftkv.client.recipes.jobs.model import NO_WORKER, QUEUED, SUBMITTED, Job, as_id
@@ -86,32 +93,41 @@ class Sweeps:
     async def _check(self, sweep: bytes, failures_max: int) -> None:
         table, prefix = self._table, counted_prefix(self._table.prefix, sweep)
         while await self._count(sweep) >= failures_max:
-            counted = (await table.kv.range(prefix=prefix, limit=failures_max, keys_only=True)).kvs
+            counted = (await table.kv.range(prefix=prefix, limit=failures_max)).kvs
             jobs = await table.find_all([as_id(key.key[len(prefix) :]) for key in counted])
-            failed = [job for job in jobs if job and job.state in FAILURES and sweep_name(job) == sweep]
-            if len(failed) == failures_max:
-                if await self._stop(failed[0], failures_max, counted[0]):
-                    return
+            outdated = [key for key, job in zip(counted, jobs, strict=True) if not _counts(key, job, sweep)]
+            for key in outdated:  # an older client has retried or removed the job
+                await table.delete_unchanged(key)
+            if outdated or len(counted) < failures_max:
                 continue
-            for key, job in zip(counted, jobs, strict=True):
-                if job not in failed:  # an older client has retried or removed it
-                    await table.delete_unchanged(key)
+            if await self._stop(sweep, failures_max, counted[0]):
+                return
 
-    async def _stop(self, failed: Job, failures: int, counted: KeyValue) -> bool:
+    async def _stop(self, sweep: bytes, failures: int, counted: KeyValue) -> bool:
         """Cancel the waiting jobs of a sweep. False if a retry has deleted the key `counted` meanwhile."""
-        labels = sweep_labels(failed)
-        names = ",".join(f"{name}={text}" for name, text in labels.items())
-        note = f"max_failures is reached: {failures} {'job has' if failures == 1 else 'jobs have'} failed with {names}"
+        is_counted = ModRevision(counted.key) == counted.mod_revision
+
+        def note(job: Job) -> str:
+            names = ",".join(f"{name}={text}" for name, text in sweep_labels(job).items())
+            return (
+                f"max_failures is reached: {failures} {'job has' if failures == 1 else 'jobs have'} failed with {names}"
+            )
 
         async def waiting() -> AsyncIterator[Job]:
             for state in (SUBMITTED, QUEUED):  # in this order, a job that is queued meanwhile is not missed
-                async for job in self._listing.scan(state, labels):
-                    if job.max_failures and sweep_labels(job) == labels:
+                async for job in self._listing.scan(state, None):
+                    if job.max_failures and sweep_name(job) == sweep:
                         yield job
 
-        is_counted = ModRevision(counted.key) == counted.mod_revision
         try:
-            await BulkChange(self._table, "cancel", NO_WORKER, note, [is_counted]).apply(waiting(), spares_running=True)
+            await BulkChange(self._table, "cancel", NO_WORKER, note, [is_counted]).apply(waiting, spares_running=True)
         except ConditionFailed:
             return False
         return True
+
+
+def _counts(key: KeyValue, job: Job | None, sweep: bytes) -> bool:
+    """Whether a key of the count stands for a failure. `job`: the one that has its id now."""
+    if job is None or sweep_name(job) != sweep:
+        return key.value == EXPIRES
+    return job.state in FAILURES

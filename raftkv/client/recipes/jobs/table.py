@@ -3,6 +3,7 @@
 A change writes the document and all its index entries at once, on the condition that the document is as it was read.
 """
 
+from dataclasses import replace
 from itertools import groupby
 from typing import Awaitable, Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -14,10 +15,10 @@ from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs import label_waits, usage
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
-from raftkv.client.recipes.jobs.failure_count import FAILURES, count_changes
+from raftkv.client.recipes.jobs.failure_count import FAILURES, count_changes, counted_key, counted_s
 from raftkv.client.recipes.jobs.keys import CRON_ENTRY, CRON_LEASE_S
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
-from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.needs_index import needs_changes
 from raftkv.client.recipes.jobs.reading import JobReader
 from raftkv.client.recipes.jobs.state_index import INDEXED_STATES, entry_changes, marked
@@ -121,6 +122,7 @@ class _Plan(NamedTuple):
     timers: _Timers
     afterwards: Sequence[Operation]
     folds_usage: bool
+    follows_again: Sequence[str]
 
 
 class JobTable(JobReader):
@@ -223,6 +225,7 @@ class JobTable(JobReader):
             except (LeaseNotFound, TooManyKeys):
                 granted = [lease for plan in plans for lease in plan.timers.granted]
                 kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
+                kept_times |= {seconds for plan in plans if (seconds := counted_s(plan.new))}
                 for kept_s in sorted(kept_times):
                     await self.expiry_leases.retire(kept_s)
                 has_timer_ended = await revoke_all(self.kv, granted) < len(granted)
@@ -238,6 +241,10 @@ class JobTable(JobReader):
     async def _plan(self, change: Change, placement: Placement) -> _Plan:
         old = change.old
         new = change.new.signed(self.kv._user_name, old)
+        again: Sequence[str] = ()
+        # Whichever wait ends last, the job is not queued beside one that it follows and that was retried meanwhile.
+        if new.follows and old and _ends_first_wait(old, new) and (again := await label_waits.follow_again(self, new)):
+            new = replace(new, state=SUBMITTED, history=old.history, waits_for=list(again))
         conditions = [missing(self.job_key(new.id)) if old is None else self.unchanged(old), *change.conditions]
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or new.has_ended or RUNNING == old.state != new.state)
@@ -261,9 +268,15 @@ class JobTable(JobReader):
             used, folds_usage = usage.record_of(self.prefix, old, new)
         kept_s = new.kept_s
         expiry = await self.expiry_leases.get(kept_s, ends_work=ends_work, order=new.order) if kept_s else 0
+        counted: Sequence[Operation] = ()
+        if new.max_failures and old is not None:
+            seconds = counted_s(new)
+            lease = await self.expiry_leases.get(seconds, ends_work=ends_work, order=new.order) if seconds else 0
+            counted = count_changes(self.prefix, old, new, lease)
         operations = [
             Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
             *self.index(old, new, timers.new, expiry),
+            *counted,
             *timers.delay_entries,
             *ends_of_claims,
             *used,
@@ -277,7 +290,9 @@ class JobTable(JobReader):
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
         wakes = new.state == QUEUED or timers.is_delayed or (new.workers > 1 and new.state == RUNNING)
         afterwards = dropped[WAITS_AT_ONCE:]
-        return _Plan(new, conditions, operations, ends_work, wakes, bool(expiry), timers, afterwards, folds_usage)
+        return _Plan(
+            new, conditions, operations, ends_work, wakes, bool(expiry), timers, afterwards, folds_usage, again
+        )
 
     async def _plan_timers(self, old: Job | None, new: Job, placement: Placement, *, ends_work: bool) -> _Timers:
         ended = await self._timers_of(old, new)
@@ -313,6 +328,11 @@ class JobTable(JobReader):
                 await self.on_failure(new)  # first, because telling the waiting jobs can queue some of the sweep
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
+            for other in plan.follows_again:  # it may have ended before this job was registered as its waiter
+                if label_waits.is_label_entry(other):
+                    await label_waits.check(self, label_waits.wait_of(new, other))
+                elif (state := (await self.states([other]))[other]) is None or state in ENDED:
+                    await self.tell(new.id, other, state)
         except RaftKVError:
             pass  # any worker does it later
         if plan.folds_usage:
@@ -410,8 +430,8 @@ class JobTable(JobReader):
         if new.state in INDEXED_STATES or (old is not None and old.state in INDEXED_STATES):
             operations += entry_changes(self.prefix, old, new, expiry)
         operations += needs_changes(self.prefix, old, new)
-        if new.max_failures and old is not None:
-            operations += count_changes(self.prefix, old, new, expiry)
+        if new.max_failures and old is None:  # the failure of an expired job with this id may still count
+            operations.append(Delete(counted_key(self.prefix, new)))
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
@@ -507,6 +527,12 @@ def _has_times(job: Job) -> bool:
 
 def _begins_cron(old: Job | None, new: Job) -> bool:
     return new.follows_cron and (old is None or not old.follows_cron)
+
+
+def _ends_first_wait(old: Job, new: Job) -> bool:
+    """Whether the job is queued for its first attempt, and not by `release`."""
+    is_queued = old.state == SUBMITTED and new.state == QUEUED
+    return is_queued and not (old.attempt or old.returns) and new.history[-1]["who"] == NO_WORKER
 
 
 def _ends_claims(old: Job, new: Job) -> bool:

@@ -170,7 +170,14 @@ async def test_a_job_fails_when_one_that_it_needs_by_label_is_removed(jobs, kv):
     await do(jobs, "-+")
     await jobs.remove("s0")
     assert "s0" in (await jobs.show("last")).error
-    assert (await jobs.retry("last")).state == "failed"
+    with pytest.raises(JobNotFound, match="'s0'"):
+        await jobs.retry("last")
+    assert await jobs.change_all("retry", state="failed") == []
+    await sweep(jobs, 1)
+    assert (await jobs.retry("last")).state == "submitted"
+    await do(jobs, "+")
+    await jobs.reap()
+    await do(jobs, "+")
     await jobs.remove("last")
     await jobs.reap()
     assert await own_keys(kv) == []
@@ -261,8 +268,9 @@ async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv,
     requests.before = None
     await other.reap()
     assert await other.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
-    assert (await other.claim(0)).id == "last"
+    assert (await (await other.claim(0)).complete()).id == "last"
     await other.remove("s0")
+    await other.reap()
     assert await own_keys(kv) == []
 
 
@@ -305,3 +313,97 @@ async def test_a_job_needs_5000_others(jobs, other):
     assert (await jobs.claim(0)).id == "last"
     with pytest.raises(NotAcquired):
         await jobs.claim(0)
+
+
+FOLLOWING = [{"follows_labels": RUN}, {"follows": ["s0", "s1"]}]
+
+
+@pytest.mark.parametrize("following", FOLLOWING)
+@pytest.mark.parametrize("last_end", ["s1", "outside"])
+async def test_a_retried_job_is_followed_again(jobs, kv, following, last_end):
+    await sweep(jobs, 2)
+    await jobs.submit("x", job_id="outside")
+    await jobs.submit("x", job_id="last", needs=["outside"], **following)
+    await do(jobs, "-")
+    running = {claim.id: claim for claim in [await jobs.claim(0), await jobs.claim(0)]}
+    final = running.pop(last_end)
+    await running.popitem()[1].complete()
+    await jobs.reap()
+    await jobs.change_all("retry", labels=RUN)
+    await final.complete()
+    assert await state(jobs) == "submitted"
+    await do(jobs, "+")
+    assert await state(jobs) == "queued"
+    assert await own_keys(kv) == []
+
+
+@pytest.mark.parametrize("following", FOLLOWING)
+async def test_a_follower_that_waits_for_its_time_follows_a_retried_job_again(jobs, cluster, kv, following):
+    await sweep(jobs, 2)
+    await jobs.submit("x", job_id="last", after=5, **following)
+    await do(jobs, "-+")
+    await jobs.retry("s0")
+    for timer in (await kv.range(prefix="jobs/")).kvs:
+        if timer.lease and timer.key.startswith(jobs._table.delay_key("last")):
+            cluster.end_lease(timer.lease)
+    await jobs.reap()
+    last = await jobs.show("last")
+    assert (last.state, last.starts) == ("submitted", 0)
+    assert (await jobs.release("last")).state == "queued"
+
+
+@pytest.mark.parametrize("following", FOLLOWING)
+@pytest.mark.parametrize("ends", ["", "--", "---"])
+async def test_a_follower_that_is_retried_with_its_sweep_waits_for_it(jobs, kv, following, ends):
+    await sweep(jobs, 2, labels={**RUN, "all": "1"})
+    await jobs.submit("x", job_id="last", labels={"all": "1"}, attempts=1, **following)
+    await do(jobs, ends)
+    for action in ("cancel", "retry"):
+        await jobs.reap()
+        await jobs.change_all(action, labels={"all": "1"})
+    await do(jobs, "-")
+    assert await state(jobs) == "submitted"
+    await do(jobs, "++")
+    await jobs.reap()
+    assert (await state(jobs), await own_keys(kv)) == ("succeeded", [])
+
+
+@pytest.mark.parametrize("recurrence", [{"every": 60}, {"cron": "0 1 * * *"}])
+async def test_recurring_jobs_have_no_max_failures_and_are_restarted_by_label(jobs, recurrence):
+    with pytest.raises(InvalidRequest, match="every or cron"):
+        await jobs.submit("x", labels=RUN, max_failures=1, **recurrence)
+    await sweep(jobs, 2, **recurrence)
+    assert await jobs.change_all("cancel", labels=RUN) == ["s0", "s1"]
+    assert await jobs.change_all("retry", state="cancelled") == []
+    assert await jobs.change_all("retry", labels=RUN) == ["s0", "s1"]
+    assert await state(jobs, "s1") == "submitted"
+
+
+async def test_a_retry_takes_the_jobs_that_are_cancelled_while_it_reads(jobs, other, monkeypatch):
+    await sweep(jobs, 3, max_failures=1)
+    monkeypatch.setattr(jobs._table, "on_failure", None)
+    await do(jobs, "-")
+    delete_prefix = other.kv.delete_prefix
+
+    async def cancel_first(prefix):
+        await jobs.reap()
+        assert (await jobs.summary()).cancelled == 2
+        return await delete_prefix(prefix)
+
+    monkeypatch.setattr(other.kv, "delete_prefix", cancel_first)
+    assert await other.change_all("retry", labels=RUN) == ["s0", "s1", "s2"]
+
+
+async def test_a_failure_counts_after_its_job_has_expired_until_that_is_submitted_again(jobs, cluster, kv):
+    async def fail_and_expire(job_id):
+        await do(jobs, "-")
+        cluster.end_lease((await kv.get_kv(f"jobs/j/{job_id}")).lease)
+
+    await sweep(jobs, 5, max_failures=2, keep_failed=60)
+    await fail_and_expire("s0")
+    await sweep(jobs, 1, max_failures=2, keep_failed=60)
+    await fail_and_expire("s1")
+    assert await jobs.summary() == JobSummary(queued=4)
+    await fail_and_expire("s2")
+    assert await jobs.summary() == JobSummary(cancelled=3)
+    assert all(key.lease for key in (await kv.range(prefix="jobs/raftkv.failed/")).kvs)
