@@ -33,7 +33,8 @@ def test_one_call_for_many(job):
 
     assert job("cancel", "n.2") == (0, "cancelled\n", "")
     assert job("cancel", "--label", "run=7") == (0, "n.1\nn.3\n", ""), "n.2 has ended"
-    assert job("cancel", "--label", "run=7") == (3, "", "")
+    nothing = f"raftkv job: nothing to cancel: no job of queue {job.queue!r} matches run=7 and waits or runs\n"
+    assert job("cancel", "--label", "run=7") == (3, "", nothing)
     assert json.loads(job("retry", "--state", "cancelled", "-o", "json")[1]) == ["n.1", "n.2", "n.3"]
     assert job("remove", "--state", "queued")[0] == 3, "they have not ended"
     assert job("cancel", "--state", "queued")[1] == "n.1\nn.2\nn.3\nother\n"
@@ -87,7 +88,7 @@ def test_results_of_earlier_versions_need_not_be_text(healthy, job, result, show
 
 def test_a_sweep_says_what_it_cannot_do(job):
     first = job("submit", "--sweep", "lr", stdin=b"train 1")[1].strip()
-    error = job("submit", "--sweep", "lr", "--hold", stdin=b"train 1")[2]
+    error = job("submit", "--sweep", "lr", "--priority", "1", stdin=b"train 1")[2]
     assert "'train 1' is in the sweep with other options" in error and "another id" not in error
     for action, name in (("cancel", "typo"), ("retry", "lr")):
         code, out, error = job(action, "--sweep", name)
