@@ -67,7 +67,7 @@ GRACE = grace_option("the claim is lost").of("claim")
 CHANGED = {
     "cancel": "waits or runs",
     "release": "waits for its release, a time or other jobs",
-    "retry": "can be retried",
+    "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
 """Which jobs an action on many changes, for messages."""

@@ -275,7 +275,7 @@ class Jobs(WorkQueue):
         """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        A retry starts the count for `max_failures` again. By `labels` or `owner` it also restarts recurring jobs.
+        A retry starts the count for `max_failures` again. It leaves cancelled recurring jobs alone.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
         return run(self._async.change_all(action, state=state, labels=labels, owner=owner))

@@ -21,10 +21,13 @@ Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "cancel": lambda job: not job.has_ended,
     "release": lambda job: job.state == SUBMITTED and not job.is_recurring,
-    "retry": lambda job: job.state in RETRIED,
+    "retry": lambda job: job.state in RETRIED and not job.is_recurring,
     "remove": lambda job: job.has_ended,
 }
-"""Which jobs an action on all changes."""
+"""Which jobs an action on all changes.
+
+A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
+"""
 
 
 class ConditionFailed(Exception):

@@ -492,20 +492,14 @@ class AsyncJobs(AsyncWorkQueue):
         """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        A retry starts the count for `max_failures` again. By `labels` or `owner` it also restarts recurring jobs.
+        A retry starts the count for `max_failures` again. It leaves cancelled recurring jobs alone.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
         if action not in IS_POSSIBLE:
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
         if state is None and not labels and not owner:
             raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")
-
-        async def chosen() -> AsyncIterator[Job]:
-            async for job in self.scan(state=state, labels=labels, owner=owner):
-                # A retry by state alone would restart each recurring job that anybody has ever stopped.
-                if not (job.is_recurring and action == "retry") or labels or owner:
-                    yield job
-
+        chosen = partial(self.scan, state=state, labels=labels, owner=owner)
         return await BulkChange(self._table, action, self._worker).apply(chosen)
 
     async def prioritize(self, job_id: str, priority: int) -> Job:

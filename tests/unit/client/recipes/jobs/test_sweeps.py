@@ -369,14 +369,14 @@ async def test_a_follower_that_is_retried_with_its_sweep_waits_for_it(jobs, kv, 
 
 
 @pytest.mark.parametrize("recurrence", [{"every": 60}, {"cron": "0 1 * * *"}])
-async def test_recurring_jobs_have_no_max_failures_and_are_restarted_by_label(jobs, recurrence):
+async def test_recurring_jobs_have_no_max_failures_and_are_restarted_only_by_id(jobs, recurrence):
     with pytest.raises(InvalidRequest, match="every or cron"):
         await jobs.submit("x", labels=RUN, max_failures=1, **recurrence)
     await sweep(jobs, 2, **recurrence)
     assert await jobs.change_all("cancel", labels=RUN) == ["s0", "s1"]
     assert await jobs.change_all("retry", state="cancelled") == []
-    assert await jobs.change_all("retry", labels=RUN) == ["s0", "s1"]
-    assert await state(jobs, "s1") == "submitted"
+    assert await jobs.change_all("retry", labels=RUN) == []
+    assert (await jobs.retry("s1")).state == "submitted"
 
 
 async def test_a_retry_takes_the_jobs_that_are_cancelled_while_it_reads(jobs, other, monkeypatch):
