@@ -86,16 +86,6 @@ class _Given:
 
 def add_arguments(parser: "argparse.ArgumentParser") -> None:
     """Add --config and one flag per setting. Values arrive as text: load_config reads and checks them."""
-    import argparse
-
-    class Merge(argparse.Action):
-        """The repetitions of a list are one list. Its reader refuses a member with two addresses."""
-
-        def __call__(self, parser: object, flags: argparse.Namespace, text: Any, flag: str | None = None) -> None:
-            if earlier := getattr(flags, self.dest):
-                text = ",".join(dict.fromkeys(f"{earlier},{text}".split(",")))
-            setattr(flags, self.dest, text)
-
     parser.add_argument(
         "--config", metavar="FILE", help=f"TOML file with settings (default: ./{DEFAULT_FILE} if it exists)"
     )
@@ -110,8 +100,6 @@ def add_arguments(parser: "argparse.ArgumentParser") -> None:
             parser.add_argument(
                 opposite, dest=setting.name, action="store_const", const="false", help=f"disable {setting.flag}"
             )
-        elif setting.metavar.endswith(",..."):
-            parser.add_argument(setting.flag, dest=setting.name, metavar=setting.metavar, help=text, action=Merge)
         else:
             parser.add_argument(setting.flag, dest=setting.name, metavar=setting.metavar, help=text)
 

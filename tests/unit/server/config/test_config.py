@@ -441,10 +441,3 @@ def test_variables_of_etcd_are_named_but_not_the_service_links_of_kubernetes() -
         "ETCD_NAME": "",
     }
     assert ignored_etcd_variables(others | settings) == list(settings)
-
-
-def test_the_repetitions_of_a_list_are_merged(tmp_path: Path) -> None:
-    assert load(tmp_path, "--join", "a:1", "--join", "b:1,a:1").join == ("a:1", "b:1")
-    first = ("--initial-cluster", "n1=a:1")
-    assert load(tmp_path, *first, "--initial-cluster", "n2=b:1", *first).initial_cluster == {"n1": "a:1", "n2": "b:1"}
-    assert "is repeated" in refusal(tmp_path, *first, "--initial-cluster", "n1=b:1")
