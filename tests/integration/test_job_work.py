@@ -38,9 +38,9 @@ class Site:
         self.jobs = kv.jobs(self.queue)
         self.workers = []
 
-    def worker(self, *more, name="m1", launcher=(), **variables):
+    def worker(self, *more, name="m1", launcher=(), gpus=2, grace=0.3, **variables):
         words = ["job", "work", "--queue", self.queue, "--logs", "logs", "--name", name, "--address", "127.0.0.1"]
-        words += ["--resources", "cpu=8,gpu=2", "--grace", "0.3", *more]
+        words += ["--resources", f"cpu=8,gpu={gpus}", "--grace", str(grace), *more]
         variables |= {"RAFTKV_ENDPOINTS": self.cluster.endpoints, "XDG_STATE_HOME": str(self.folder)}
         environment = raftkv_environment({"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", **variables})
         log = self.folder / f"worker{len(self.workers)}"
@@ -115,7 +115,64 @@ def test_the_devices_of_a_cancelled_job_are_free_when_all_its_processes_have_end
     site.pid("supervisor")
     site.jobs.cancel(first)
     assert site.ended(second).state == "succeeded"
-    assert site.ended(first).state == "cancelled"
+    assert (site.ended(first).state, site.ended(first).logs[0]["last_lines"]) == ("cancelled", "saving")
+    said = wait_until(lambda: "was stopped" in (text := site.workers[0].log_text()) and text, "a line", deadline_s=30)
+    assert "was stopped: it was cancelled" in said
+    assert "lost" not in said and "not recorded" not in said
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", ["run_limit", "progress_limit"])
+def test_a_job_that_hangs_keeps_its_last_lines(site, limit):
+    site.worker()
+    job_id = site.submit("echo working; exec sleep 600", attempts=1, **{limit: 2})
+    ended = site.ended(job_id)
+    wait_until(lambda: site.jobs.show(job_id).logs[0].get("last_lines") == "working", "the lines", deadline_s=30)
+    job = site.jobs.show(job_id)
+    assert (job.state, job.error, job.history) == (ended.state, ended.error, ended.history)
+
+
+@pytest.mark.long
+def test_the_job_of_a_frozen_worker_has_ended_when_it_runs_again(site):
+    job_id, worker = site.submit(ONCE, attempts=2), site.worker("--ttl", "5", grace=600)
+    site.pid("daemon"), site.pid("supervisor")
+    worker.send(signal.SIGSTOP)
+    site.worker(name="m2")
+    job = site.ended(job_id)
+    assert (job.state, job.attempt, (site.folder / "saved").exists()) == ("succeeded", 2, True)
+    worker.send(signal.SIGCONT)
+    wait_until(lambda: "not renewed in time" in worker.log_text(), "the reason", deadline_s=30)
+    assert site.jobs.show(job_id).logs[0]["last_lines"] == "saving"
+
+
+@pytest.mark.long
+def test_renewals_let_a_job_outlast_the_ttl_of_its_claim_and_grant(site, kv):
+    kv.pool("renewed").create({"gpu": 2})
+    site.worker("--ttl", "4", "--pool", "renewed")
+    job_id = site.submit("echo $$ > pid; sleep 6", resources={"gpu": 1}, attempts=1)
+    site.pid("pid")
+    assert "gpu=1/2" in raftkv_(site.cluster, "job", "workers", "--queue", site.queue)[1]
+    job = site.ended(job_id)
+    assert (job.state, len(job.logs)) == ("succeeded", 1)
+
+
+@pytest.mark.long
+def test_two_workers_of_a_host_share_neither_a_name_nor_a_gpu(site):
+    tool = site.folder / "nvidia-smi"
+    tool.write_text(f"#!/bin/sh\necho GPU-a{os.getpid()}; echo GPU-b{os.getpid()}\n")
+    tool.chmod(0o755)
+
+    def start(name, device, *more):
+        path = f"{site.folder}:{os.environ['PATH']}"
+        return site.worker(*more, name=name, gpus=1, PATH=path, CUDA_VISIBLE_DEVICES=device)
+
+    start("m1", "0")
+    site.ended(site.submit("true"))
+    same_name, same_gpu = start("m1", "1", "--state-dir", "other"), start("m2", "GPU-a")
+    assert (same_name.wait_exit(30), same_gpu.wait_exit(30)) == (1, 1)
+    assert "another worker named m1" in same_name.log_text()
+    assert "has GPU GPU-a" in same_gpu.log_text()
+    assert start("m2", "1", "--idle-timeout", "0.5").wait_exit(30) == 0
 
 
 def test_a_killed_worker_leaves_no_process_and_its_successor_frees_the_job(site):

@@ -550,7 +550,7 @@ ACTIONS = {
     "pause": Action(pause),
     "resume": Action(pause),
     "workers": Action(workers),
-    "drain": Action(drain, ("MACHINE",), options=("--wait", "--reason")),
+    "drain": Action(drain, ("MACHINE",), options=("--wait", "--reason", "--force")),
     "reinstate": Action(reinstate, ("WORKER",)),
     "watch": Action(watch, (), ("ID",)),
     "wait": Action(wait, (), ("ID",), options=("--label", "--sweep")),
@@ -596,7 +596,12 @@ VERB = Verb(
         Argument("MORE", "heartbeat: progress; complete: result; fail: error message", required=False),
     ),
     options=(
-        Option("--queue", "name of the job queue (default jobs); work, drain, reinstate: or several, as A,B", "NAME"),
+        Option(
+            "--queue",
+            "name of the job queue (default jobs); work: one or several, as A,B; drain, reinstate: one or several "
+            "(default: all queues of the machine)",
+            "NAME",
+        ),
         Option("--worker", "name of this worker in the history (default host:pid)", "NAME"),
         Option("--id", "submit: id of the job; submitting the same id again does not create a second job", "ID"),
         Option("--priority", "submit: jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
@@ -612,7 +617,8 @@ VERB = Verb(
         Option(
             "--resources",
             "submit: what the worker must have, a text or at least a number, as gpu=a100,mem_gb=40; claim: "
-            "what this worker has; work: the same, where it differs from the cpu, mem_gb, gpu and gpu_model found",
+            "what this worker has; work: what this machine has, beside or instead of the cpu, mem_gb, gpu and "
+            "gpu_model that it finds",
             "NAME=VALUE,...",
         ),
         Option(
@@ -661,6 +667,7 @@ VERB = Verb(
         Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=short_name),
         Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=short_name),
         Option("--reason", "drain: why; `workers` and the console show it", "TEXT"),
+        Option("--force", "drain: also a machine that no queue knows, as one that is down"),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
         duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
         Option(
@@ -706,8 +713,11 @@ VERB = Verb(
             bare_in=("drain",),
         ),
         CONFLICT,
-        TTL._replace(help=f"{TTL.help}; work: the same, and so long jobs go on in an outage (default 300)"),
-        GRACE._replace(help=f"{GRACE.help}; work: the same for every job that is stopped (default 30)"),
+        TTL._replace(
+            help=f"{TTL.help}; work: time until the jobs of a failed machine run again; they survive an outage of "
+            "about half of it (default 300)"
+        ),
+        GRACE._replace(help=f"{GRACE.help}; work: time between SIGTERM and SIGKILL when a job is ended (default 30)"),
         Option("--logs", "work: directory for the output of jobs", "DIR"),
         Option("--pool", "work: start a job only with a grant of this pool (default: none)", "NAME"),
         Option("--name", "work: name of this machine (default: its host name)", "NAME"),

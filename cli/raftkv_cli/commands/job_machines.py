@@ -2,27 +2,49 @@
 
 import os
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final, Iterable, Mapping, Sequence
 
 from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.names import prefix_of
+from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.drain import DrainedMachine
+from raftkv.client.recipes.jobs.drain import DrainedMachine, machine_named, suggestion
+from raftkv.client.recipes.jobs.machine_search import QueueMachines, machines_by_queue, machines_of
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, machine_of, shortened
+from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
+from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines
 from raftkv.client.recipes.jobs.workers import Worker
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
+from raftkv_cli.exit_codes import Failed
+from raftkv_cli.output import readable
 from raftkv_cli.spec import UsageError
 
+DEFAULT_QUEUE: Final = b"jobs/"
+MACHINES_NAMED_MAX: Final = 5
 
-def queues_of(call: Call) -> list[Jobs]:
-    """The queues of `--queue A,B`. Raises UsageError."""
-    names = [call.key("--queue", "jobs")]
+
+def named_queues(call: Call) -> list[bytes]:
+    """The prefixes of `--queue A,B`; none without the option. Raises UsageError."""
+    if "--queue" not in call.options:
+        return []
+    names = [call.key("--queue")]
     if b"," in names[0] and not is_queue(call, names[0]):  # the name of one queue can have a comma, too
         names = [os.fsencode(part) for part in dict.fromkeys(call.parts("--queue"))]
     if not names or not all(names):
         raise UsageError("--queue has an empty name")
-    return [call.client.jobs(name, worker=call.text("--worker")) for name in names]
+    return [prefix_of(name) for name in names]
+
+
+def jobs_at(call: Call, prefix: bytes) -> Jobs:
+    return call.client.jobs(prefix[:-1], worker=call.text("--worker"))
+
+
+def listed(prefixes: Iterable[bytes]) -> str:
+    return ",".join(readable(prefix[:-1]) for prefix in prefixes)
 
 
 def is_queue(call: Call, name: bytes) -> bool:
@@ -33,21 +55,61 @@ def is_queue(call: Call, name: bytes) -> bool:
 
 def drain(call: Call) -> None:
     call.opened.enter_context(warnings_on_stderr(call.verb))
-    machine, queues = call.arguments["MACHINE"], queues_of(call)
+    machine, named = machine_named(call.arguments["MACHINE"]), named_queues(call)
+    kv = blocking(call.client)
+    queues = {prefix: run(machines_of(kv, prefix)) for prefix in named}
+    try:
+        queues |= run(machines_by_queue(kv))
+    except PermissionDenied:
+        if not named:
+            raise
+        warn("this login cannot search for queues, so %s may also work on others", machine)
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    if not set(own).intersection(named or own) and not call.flag("--force"):
+        raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
+    others = [prefix for prefix in own if named and prefix not in named and machine in queues[prefix].working]
+    if undrained := [prefix for prefix in others if machine not in queues[prefix].drained]:
+        if "--wait" in call.options:
+            raise Failed(
+                f"{machine} also works on {listed(undrained)}, so it would not be idle after the wait. Nothing was "
+                "drained; leave out --queue to drain all its queues"
+            )
+        warn("%s also works on %s, and goes on starting jobs there", machine, listed(undrained))
+    # A machine that is down and unknown may come back to any queue.
+    chosen = named or own or list(queues) or [DEFAULT_QUEUE]
     # All queues are drained before the wait. Otherwise the machine would fill up with the jobs of the later ones.
-    known = [jobs.drain(machine, reason=call.text("--reason")) for jobs in queues]
+    known = [jobs_at(call, prefix).drain(machine, reason=call.text("--reason")) for prefix in chosen]
     if "--wait" in call.options:
         seconds = call.options["--wait"]
         deadline = Deadline(seconds)
-        for jobs in queues:
-            jobs.wait_drained(machine, None if seconds is None else deadline.remaining_s)
-    call.show({"ok": True, "has_workers": any(known)}, "OK")
+        for prefix in (*chosen, *others):
+            jobs_at(call, prefix).wait_drained(machine, None if seconds is None else deadline.remaining_s)
+    call.show({"ok": True, "has_workers": any(known), "queues": [readable(each[:-1]) for each in chosen]}, "OK")
 
 
 def reinstate(call: Call) -> None:
-    for jobs in queues_of(call):
-        jobs.reinstate(call.arguments["WORKER"])
+    call.opened.enter_context(warnings_on_stderr(call.verb))
+    worker, named, kv = call.arguments["WORKER"], named_queues(call), blocking(call.client)
+    machine = machine_of(shortened(worker, NAME_BYTES_MAX))
+    queues: dict[bytes, QueueMachines] = {}
+    with suppress(PermissionDenied):  # the write says so, if it lacks the right, too
+        queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
+    own = [prefix for prefix, machines in queues.items() if machine in machines.known]
+    for prefix in named or own or [DEFAULT_QUEUE]:
+        jobs_at(call, prefix).reinstate(worker)
+    if not own:
+        warn("%s, so there was nothing to reinstate", unknown(machine, named, queues))
     call.show_ok()
+
+
+def unknown(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> str:
+    """Says that none of the `named` queues knows the machine, or none at all, and what may have been meant."""
+    text = f"{machine!r} has no worker and is not drained in {listed(named) or 'any queue that you may read'}"
+    if own := [prefix for prefix, machines in queues.items() if machine in machines.known]:
+        return f"{text} (did you mean --queue {listed(own)}?)"
+    known = sorted({name for machines in queues.values() for name in machines.known})
+    some = ", ".join(known[:MACHINES_NAMED_MAX]) + ", ..." * (len(known) > MACHINES_NAMED_MAX)
+    return text + (suggestion(machine, known) or (f" (known machines: {some})" if known else ""))
 
 
 def workers(call: Call) -> None:
@@ -56,16 +118,26 @@ def workers(call: Call) -> None:
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
     absent = drained.keys() - {worker.machine for worker in found}
     found = sorted([*found, *(Worker(name, name, {}, [], 0, False) for name in absent)], key=lambda one: one.name)
+    # Only `job work` counts what its jobs use, those of its other queues included.
+    records = run(read_machines(blocking(call.client), prefix_of(call.key("--queue", "jobs"))))
+    in_use = {one.name: used_of(one) for one in records.values()}
     documents: list[dict[str, Any]] = []
     rows = []
     for worker in found:
         record, is_absent = drained.get(worker.machine), worker.machine in absent
-        documents.append(worker._asdict() | {"drained": record and record._asdict(), "is_absent": is_absent})
+        used = in_use.get(worker.name)
+        more = {"drained": record and record._asdict(), "is_absent": is_absent, "used": used}
+        documents.append(worker._asdict() | more)
+        shares = ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in (used or {}).items())
         has = ",".join(f"{name}={value}" for name, value in worker.resources.items())
-        note = [note_on(record, is_absent=is_absent)] if drained else []
-        rows.append((worker.name, state_of(worker, record), worker.failures, ",".join(worker.jobs), has, *note))
-    headings = ("worker", "state", "failures", "jobs", "resources", *(["note"] if drained else []))
+        last = [*([shares] if in_use else []), *([note_on(record, is_absent=is_absent)] if drained else [])]
+        rows.append((worker.name, state_of(worker, record), worker.failures, ",".join(worker.jobs), has, *last))
+    headings = ("worker", "state", "failures", "jobs", "resources", *["used"] * bool(in_use), *["note"] * bool(drained))
     call.show(documents, table=(headings, rows))
+
+
+def used_of(record: MachineRecord) -> dict[str, float]:
+    return without(numbers_of(record.resources), [record.free])
 
 
 def state_of(worker: Worker, record: DrainedMachine | None) -> str:

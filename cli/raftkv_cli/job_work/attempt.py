@@ -6,22 +6,49 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Final, Mapping, NamedTuple
+from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 import raftkv_cli
 from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
-from raftkv.client.recipes.jobs.logs import store_log
-from raftkv.errors import RaftKVError
+from raftkv.client.recipes.jobs.logs import store_late_lines, store_log
+from raftkv.client.recipes.jobs.model import CANCELLED, RUNNING, Job
+from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.state import Held, Record
-from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.job_work.supervisor import Ending, Order, Term, lease_clock
 from raftkv_cli.process_tree import MARK_VARIABLE, with_mark
 
 SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
 ENDING_BYTES_MAX: Final = 1024 * 1024
 RANKS_LISTED_MAX: Final = 8
 """Further ranks store the path of their log only after a failure, because all of them write to one key."""
+GRACE_SHARE_MAX: Final = 0.25
+"""Of a lease's TTL. A lease is renewed with about two thirds left, so the rest is the outage that a job survives."""
+KILL_SHARE: Final = 0.05
+KILL_SECONDS_MAX: Final = 2.0
+"""SIGKILL comes so long before a lease may end, because a killed process needs time to go."""
+TELL_SHARE: Final = 0.05
+TELL_SECONDS_MAX: Final = 1.0
+"""The supervisor learns of a renewal within this time."""
+
+
+def term_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Term:
+    """The latest times that leave no process when the first lease may end. `validities`: as `Started` has them."""
+    stops, kills = [], []
+    for valid_for, ttl in validities:
+        kills.append(now + valid_for - min(KILL_SHARE * ttl, KILL_SECONDS_MAX))
+        stops.append(kills[-1] - min(grace_seconds, GRACE_SHARE_MAX * ttl))
+    return Term(min(stops), min(kills))
+
+
+def why_taken(started: Job, now: Job) -> str:
+    """What has ended the attempt that began with `started`, by the job's history. Empty if it does not say."""
+    later = now.history[now.history.index(started.history[-1]) + 1 :] if started.history[-1] in now.history else []
+    for entry in later:
+        if entry["state"] != RUNNING:
+            return "it was cancelled" if entry["state"] == CANCELLED else str(entry.get("note", ""))
+    return ""
 
 
 class Setup(NamedTuple):
@@ -33,10 +60,11 @@ class Setup(NamedTuple):
     state: Path
     variables: Mapping[str, str]
     grace_seconds: float
-    orphan_grace_seconds: float
     memory_events_path: str
     stopping: asyncio.Event
     say: Callable[[str], None]
+    guards: Sequence[int] = ()
+    """The descriptors of guards.py. Each supervisor keeps them open, so they last as long as any job."""
 
 
 class Attempt:
@@ -53,7 +81,7 @@ class Attempt:
     async def run(self) -> None:
         try:
             await self._run_and_report()
-        except RaftKVError as error:  # the job was cancelled or has timed out, or an outage has outlasted the claim
+        except RaftKVError as error:  # the job was cancelled just now, or an outage has outlasted the claim
             self._say(f"its end was not recorded: {error.message}")
         # Only now: a worker that is killed while it reports leaves the leases to the next one.
         await asyncio.to_thread(self._record.remove)
@@ -91,7 +119,7 @@ class Attempt:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 env=setup.variables,
-                pass_fds=[descriptor] if descriptor >= 0 else [],
+                pass_fds=[*setup.guards, *([descriptor] if descriptor >= 0 else [])],
                 start_new_session=True,
                 limit=ENDING_BYTES_MAX,
             )
@@ -103,11 +131,12 @@ class Attempt:
         assert supervisor.stdin is not None
         assert supervisor.stdout is not None
         supervisor.stdin.write(json.dumps(self._order(words, descriptor)).encode() + b"\n")
-        stoppers = [asyncio.create_task(each(supervisor.stdin)) for each in (self._stop_with_worker, self._interrupt)]
+        tellers = (self._tell_renewals, self._stop_with_worker, self._interrupt)
+        tasks = [asyncio.create_task(each(supervisor.stdin)) for each in tellers]
         try:
             line = await supervisor.stdout.readline()
         finally:
-            for task in stoppers:
+            for task in tasks:
                 task.cancel()
             supervisor.stdin.close()
         if not line.endswith(b"\n"):
@@ -126,19 +155,33 @@ class Attempt:
             "RAFTKV_JOB_RESULT_FILE": str(self._record.result_path),
             MARK_VARIABLE: with_mark(self._record.mark),
         }
-        graces = (setup.grace_seconds, setup.orphan_grace_seconds)
-        return Order(words, directory, environment, self._log_path, *graces, descriptor, setup.memory_events_path)
+        times = (setup.grace_seconds, self._term())
+        return Order(words, directory, environment, self._log_path, *times, descriptor, setup.memory_events_path)
+
+    def _term(self) -> Term:
+        # The clock is read first, so a pause of this process can only make the term shorter.
+        return term_of(lease_clock(), self._started.validities(), self._setup.grace_seconds)
+
+    async def _tell_renewals(self, orders: asyncio.StreamWriter) -> None:
+        pause = min(TELL_SECONDS_MAX, *(TELL_SHARE * ttl for _, ttl in self._started.validities()))
+        told = Term(0.0, 0.0)
+        while not orders.is_closing():
+            term = self._term()
+            if max(abs(term.stop_at - told.stop_at), abs(term.kill_at - told.kill_at)) > pause / 10:
+                orders.write(b"term %f %f\n" % term)
+                told = term
+            await asyncio.sleep(pause)
 
     async def _stop_with_worker(self, orders: asyncio.StreamWriter) -> None:
         await self._setup.stopping.wait()
-        orders.write(b"%f\n" % self._setup.grace_seconds)
+        orders.write(b"stop %f\n" % self._setup.grace_seconds)
 
     async def _interrupt(self, orders: asyncio.StreamWriter) -> None:
         self._interruption = interruption = await self._started.interrupted()
         if not interruption.is_lost and interruption.seconds is not None:
-            orders.write(b"%f\n" % interruption.seconds)
+            orders.write(b"stop %f\n" % interruption.seconds)
             await self._claim.lost.wait()
-        orders.write(b"%f\n" % self._setup.grace_seconds)
+        orders.write(b"stop %f\n" % self._setup.grace_seconds)
 
     async def _report(self, ending: Ending) -> None:
         claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
@@ -147,8 +190,11 @@ class Attempt:
         # The code does not say who wanted the end: a stopped training may exit with 0.
         if ending.was_stopped and interruption is not None and not interruption.is_lost:
             cause = interruption.reason
+        elif (interruption is not None and interruption.is_lost) or ending.was_overdue:
+            await self._report_taken(ending)
+            return
         elif ending.was_stopped or (cause and self._setup.stopping.is_set()):
-            self._say(f"was stopped: {interruption.reason if interruption else 'the worker stops'}")
+            self._say("was stopped: the worker stops")
             await claim.nack()
             return
         result = await asyncio.to_thread(self._record.result)
@@ -160,6 +206,21 @@ class Attempt:
         else:
             await claim.complete(result)
             self._say("succeeded")
+
+    async def _report_taken(self, ending: Ending) -> None:
+        """After a cancel, a limit or an outage. The job is given back if the claim is still valid."""
+        claim = self._claim
+        reason = "its lease was not renewed in time (--ttl)" if ending.was_overdue else ""
+        try:
+            job = await store_late_lines(claim, self._setup.machine, self._log_path, last_lines(ending.tail))
+            reason = reason or why_taken(claim.job, job)
+        except JobNotFound:
+            reason = "it was removed"
+        except RaftKVError as error:
+            self._say(f"the last lines of its output were not stored: {error.message}")
+        self._say(f"was stopped: {reason or 'its claim has ended'}")
+        with suppress(FencingTokenStale, JobNotFound):  # whoever has taken it has recorded that
+            await claim.nack()
 
     async def _store_log(self, lines: str = "", problem: str = "") -> None:
         try:

@@ -84,9 +84,24 @@ def find_devices(wanted: object, environment: Mapping[str, str]) -> tuple[list[s
     return devices[:wanted], models.pop() if len(models) == 1 else ""
 
 
-def installed_gpus(environment: Mapping[str, str]) -> list[str] | None:
-    """Their product names. None without nvidia-smi. Raises Failed."""
-    words = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
+def real_gpus(devices: Sequence[str], environment: Mapping[str, str]) -> dict[str, str]:
+    """Those of the devices that nvidia-smi knows, by UUID, because a GPU has several names. Pretended ones are left."""
+    uuids: list[str] = []
+    with suppress(Failed):  # `find_devices` has accepted that
+        uuids = [line.strip() for line in (installed_gpus(environment, "uuid") if devices else None) or ()]
+    found = {}
+    for device in devices:
+        for index, uuid in enumerate(uuids):
+            if int(device) == index if device.isdigit() else uuid.startswith(device):
+                found[uuid] = device
+        if uuids and device.startswith("MIG-"):
+            found[device] = device
+    return found
+
+
+def installed_gpus(environment: Mapping[str, str], field: str = "name") -> list[str] | None:
+    """Their product names, or another field. None without nvidia-smi. Raises Failed."""
+    words = ["nvidia-smi", f"--query-gpu={field}", "--format=csv,noheader"]
     advice = "repair it, or say how many GPUs there are, as --resources gpu=0"
     try:
         done = subprocess.run(

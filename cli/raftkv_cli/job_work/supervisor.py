@@ -3,8 +3,9 @@
 It adopts every process of the job that loses its parent (Linux: PR_SET_CHILD_SUBREAPER), so the job has ended when this
 process has no child. It also writes the job's output, so a slow or full disk cannot hold up the worker.
 
-The first line of its standard input is an `Order`, and each further one a grace in seconds, which stops the job. Its
-only output is an `Ending`. It imports little, so that it starts fast.
+The first line of its standard input is an `Order`. Each further one is `stop SECONDS`, with a grace, or `term STOP_AT
+KILL_AT` after a renewal. So a job ends in time also if its worker is frozen. Its only output is an `Ending`. It imports
+little, so that it starts fast.
 """
 
 import json
@@ -30,6 +31,20 @@ DISK_SECONDS: Final = 10.0
 MEMORY_KILL_SECONDS: Final = 60.0
 """A launcher such as torchrun ends up to so long after the kernel has killed one of its processes."""
 NEVER: Final = float("inf")
+LOOK_SECONDS: Final = 0.5
+"""Timers stand still while the machine is suspended, so it looks at the clock this often."""
+
+
+def lease_clock() -> float:
+    """As that of raftkv.client.process.clock: the same in all processes, and it counts a suspension."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+class Term(NamedTuple):
+    """When a job is ended unless its leases are renewed, by `lease_clock`."""
+
+    stop_at: float
+    kill_at: float
 
 
 class Order(NamedTuple):
@@ -40,9 +55,9 @@ class Order(NamedTuple):
     environment: dict[str, str]
     log_path: str
     grace_seconds: float
-    """For the processes that the command leaves running."""
-    orphan_grace_seconds: float
-    """After the worker was killed."""
+    """For the processes that the command leaves running, and after the worker was killed."""
+    term: tuple[float, float]
+    """The first `Term`."""
     record_descriptor: int
     """The job's open file in the state directory (state.py), or -1."""
     memory_events_path: str
@@ -64,6 +79,31 @@ class Ending(NamedTuple):
     """The end of the output."""
     log_problem: str = ""
     """Why output is missing in the log file."""
+    was_overdue: bool = False
+    """It was stopped at the end of its `Term`."""
+
+
+class Orders:
+    """What the worker says after the first line."""
+
+    def __init__(self, order: Order) -> None:
+        self.term = Term(*order.term)
+        self.is_open = True
+        self._grace_seconds = order.grace_seconds
+        self._rest = b""
+
+    def read(self) -> list[float]:
+        """Takes what has arrived, and returns the graces of the orders to stop."""
+        told = os.read(0, CHUNK_BYTES)
+        self.is_open = bool(told)
+        *lines, self._rest = (self._rest + told).split(b"\n")
+        graces = [] if told else [self._grace_seconds]
+        for kind, *numbers in map(bytes.split, lines):
+            if kind == b"term":
+                self.term = Term(*map(float, numbers))
+            else:
+                graces += map(float, numbers)
+        return graces
 
 
 class Output:
@@ -164,6 +204,9 @@ class Tree:
 
 def supervise(order: Order, signals: int) -> Ending:
     """`signals`: a pipe with the numbers of the signals that this process gets."""
+    orders = Orders(order)
+    if lease_clock() >= orders.term.stop_at:
+        return Ending(was_stopped=True, was_overdue=True)
     is_adopting, kills = adopt_orphans(), MemoryKills(order.memory_events_path)
     reading, writing = os.pipe()
     try:
@@ -183,16 +226,17 @@ def supervise(order: Order, signals: int) -> Ending:
     with suppress(OSError):  # there is no record, or its disk is full
         os.write(order.record_descriptor, f"{child.pid} {identity_of(child.pid)}\n".encode())
     output, tree = Output(reading, order.log_path), Tree(child.pid, is_adopting)
-    sources, kill_at, was_stopped, had_kill = [0, signals], NEVER, False, False
+    kill_at, was_stopped, had_kill, is_late = NEVER, False, False, False
     while True:
-        ready = select.select(sources, [], [], 5.0 if kill_at == NEVER else 0.1)[0]
-        graces = []
+        pause, due_at = (LOOK_SECONDS, orders.term.stop_at) if kill_at == NEVER else (0.1, NEVER)
+        sources = [0, signals] if orders.is_open else [signals]
+        ready = select.select(sources, [], [], max(0.0, min(pause, due_at - lease_clock())))[0]
+        graces = orders.read() if 0 in ready else []
         if signals in ready and set(os.read(signals, 4096)) - {signal.SIGCHLD}:
             graces.append(order.grace_seconds)  # a service manager may signal all processes at once
-        if 0 in ready:
-            told = os.read(0, 4096)
-            graces += map(float, told.split()) if told else [order.orphan_grace_seconds]
-            sources = sources if told else [signals]
+        if kill_at == NEVER and lease_clock() >= orders.term.stop_at:
+            is_late = tree.code is None
+            graces.append(order.grace_seconds)
         if tree.code is None:
             was_stopped, had_kill = was_stopped or bool(graces), kills.is_recent()
         if not tree.is_running():
@@ -203,12 +247,12 @@ def supervise(order: Order, signals: int) -> Ending:
             if kill_at == NEVER:  # only once: a second signal could end a program while it writes its checkpoint
                 tree.send(signal.SIGTERM)
                 tree.send(signal.SIGCONT)
-            kill_at = min(kill_at, time.monotonic() + min(graces))
-        if time.monotonic() >= kill_at:
+            kill_at = min(kill_at, lease_clock() + min(graces))
+        if kill_at != NEVER and lease_clock() >= min(kill_at, orders.term.kill_at):
             tree.send(signal.SIGKILL)  # again and again: a process may have started another one meanwhile
     output.finish()
     assert tree.code is not None, "the command is a child of this process"
-    return Ending(tree.code, "", was_stopped, had_kill, output.tail.decode(errors="replace"), output.problem)
+    return Ending(tree.code, "", was_stopped, had_kill, output.tail.decode(errors="replace"), output.problem, is_late)
 
 
 def start_problem(order: Order, error: OSError | ValueError) -> str:

@@ -7,7 +7,7 @@ import queue
 import signal
 import socket
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Callable, Final, Iterator, Mapping
 
@@ -23,7 +23,7 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments, is_etcd
 from raftkv_cli.exit_codes import Failed, UsageError
-from raftkv_cli.job_work import hardware, launch, state
+from raftkv_cli.job_work import guards, hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import prctl
 from raftkv_cli.stop_signals import STOPPING
@@ -61,7 +61,7 @@ def work(call: Call, given: Mapping[str, object]) -> None:
         "ttl": ttl,
     }
     directory = state_directory(call.text("--state-dir"), name)
-    with state.locked(directory), messages() as say:
+    with state.locked(directory), messages() as say, ExitStack() as opened:
         setup = Setup(
             machine=name,
             worker=worker,
@@ -69,15 +69,13 @@ def work(call: Call, given: Mapping[str, object]) -> None:
             state=directory,
             variables=launch.shared_variables(os.environ, call.settings, arguments["password"]),
             grace_seconds=grace,
-            # The lease of a killed worker lasts for about two thirds of its time to live.
-            orphan_grace_seconds=min(grace, ttl / 2),
             memory_events_path=hardware.memory_events_path(),
             stopping=asyncio.Event(),
             say=say,
         )
         has = ",".join(f"{each}={amount}" for each, amount in resources.items())
         say(f"worker {worker} has {has} for the jobs of {','.join(queues)}")
-        asyncio.run(serve(setup, arguments, queues, options, call.options.get("--idle-timeout")))
+        asyncio.run(serve(setup, arguments, queues, options, call.options.get("--idle-timeout"), opened))
 
 
 def state_directory(given: str, name: str) -> Path:
@@ -98,11 +96,20 @@ def log_directory(given: str) -> str:
 
 
 async def serve(
-    setup: Setup, arguments: dict[str, Any], queues: list[str], options: dict[str, Any], idle_timeout: float | None
+    setup: Setup,
+    arguments: dict[str, Any],
+    queues: list[str],
+    options: dict[str, Any],
+    idle_timeout: float | None,
+    opened: ExitStack,
 ) -> None:
-    records = await end_old_jobs(setup)  # first, because it does not need the cluster
+    # First, because it does not need the cluster. The lease of a killed worker lasts for two thirds of its TTL or so.
+    records = await end_old_jobs(setup, min(setup.grace_seconds, options["ttl"] / 2))
+    gpus = hardware.real_gpus(options["devices"], os.environ)
     async with raftkv.AsyncClient(**arguments, lease_process=False) as kv:
         await through_outages(kv, Deadline(None), "the jobs of the last worker", lambda: free_old_jobs(kv, records))
+        members = await through_outages(kv, Deadline(None), "the members", kv.members)
+        setup = setup._replace(guards=await guards.take(guards.guards_of(members, setup.machine, gpus), opened))
         machine = Machine(kv, queues, **options)
 
         def stop(number: int) -> None:
@@ -118,15 +125,16 @@ async def serve(
         await machine.run(lambda started: Attempt(setup, started).run(), idle_timeout=idle_timeout)
 
 
-async def end_old_jobs(setup: Setup) -> list[state.Record]:
+async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:
     """Returns the records that an earlier worker has left, when no process of their jobs runs any more."""
     records = state.records_in(setup.state)
     if records:
-        setup.say(f"the last worker has left {len(records)} jobs: waiting until their processes have ended")
+        left = "1 job: waiting until its" if len(records) == 1 else f"{len(records)} jobs: waiting until their"
+        setup.say(f"the last worker has left {left} processes have ended")
     for record in records:
         while record.is_supervised():
             await asyncio.sleep(0.05)
-    await asyncio.gather(*(asyncio.to_thread(each.end_processes, setup.orphan_grace_seconds) for each in records))
+    await asyncio.gather(*(asyncio.to_thread(each.end_processes, grace_seconds) for each in records))
     return records
 
 

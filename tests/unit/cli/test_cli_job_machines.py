@@ -42,7 +42,61 @@ def test_drain_waits_for_the_jobs_of_all_its_queues(cli, cluster):
 def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
     jobs = cluster.kv.jobs("a,b")
     jobs.submit("x")
-    drained = cli("job", "drain", "gpu-1", "--queue", "a,b")
+    drained = cli("job", "drain", "gpu-1", "--queue", "a,b", "--force")
     assert drained.code == 0 and "queue 'a,b' has no worker on 'gpu-1'" in drained.stderr
     (listed,) = cli("job", "workers", "--queue", "a,b", "-o", "json").document
     assert (listed["machine"], listed["is_absent"], listed["drained"]["reason"]) == ("gpu-1", True, "")
+
+
+@pytest.fixture
+def training(cluster):
+    """gpu-1 runs a job of `train` and is idle in `team/eval`, which has never had a job. `other` has gpu-2."""
+    for name, worker in (("train", "gpu-1:7"), ("other", "gpu-2:7")):
+        jobs = cluster.kv.jobs(name, worker=worker, ttl=300)
+        jobs.submit("x", job_id="a")
+        jobs.claim(0)
+    cluster.kv.put(
+        "team/eval/v/w7", '{"name": "gpu-1:7", "resources": {}}', lease=cluster.kv.lease_grant(300, lease_id=7).id
+    )
+    return lambda: [
+        name for name in ("jobs", "other", "team/eval", "train", "trian") if cluster.kv.jobs(name).drained()
+    ]
+
+
+def test_without_a_queue_all_queues_of_the_machine_are_meant(cli, training):
+    assert cli("job", "drain", "gpu-1", "--wait", "0").code == 4
+    assert training() == ["team/eval", "train"]
+    assert cli("job", "drain", "gpu-1", "--queue", "team/eval", "--wait", "0").code == 4
+    assert cli("job", "reinstate", "gpu-1") == (0, b"OK\n", "")
+    assert training() == []
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (("gpu-1", "--queue", "trian"), "did you mean --queue team/eval,train?"),
+        (("gpu-1.example",), "did you mean 'gpu-1'?"),
+        (("x",), "known machines: gpu-1, gpu-2"),
+        (("gpu-1", "--queue", "team/eval,trian", "--wait"), "also works on train"),
+        (("gpu-1", "--queue", "trian", "--wait", "--force"), "also works on team/eval,train"),
+    ],
+)
+def test_a_drain_that_would_miss_jobs_is_refused(cli, training, words, error):
+    refused = cli("job", "drain", *words)
+    assert (refused.code, refused.stdout, training()) == (1, b"", [])
+    assert error in refused.stderr
+
+
+def test_a_drain_of_some_queues_names_the_others(cli, training):
+    done = cli("job", "drain", "gpu-1", "--queue", "team/eval")
+    assert (done.code, training()) == (0, ["team/eval"])
+    assert "also works on train" in done.stderr
+
+
+def test_an_unknown_machine_is_drained_everywhere_by_force(cli, training):
+    assert cli("job", "drain", "m9", "--force").code == 0
+    assert training() == ["other", "team/eval", "train"]
+    assert cli("job", "reinstate", "m9") == (0, b"OK\n", "")
+    again = cli("job", "reinstate", "m9")
+    assert (again.code, again.stdout, training()) == (0, b"OK\n", [])
+    assert "nothing to reinstate" in again.stderr

@@ -12,6 +12,7 @@ from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import hardware, launch, state, supervisor
+from raftkv_cli.job_work.attempt import term_of
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.supervisor import Ending
 from raftkv_cli.settings import Settings
@@ -64,6 +65,26 @@ def test_the_devices_of_a_machine(tmp_path, script, visible, given, devices, mod
 def test_devices_are_not_guessed(tmp_path, script, visible, given, error):
     with pytest.raises((Failed, UsageError), match=error):
         found(tmp_path, script, visible, given)
+
+
+def test_a_gpu_is_known_by_each_of_its_names(tmp_path):
+    environment = {"PATH": str(tmp_path)}
+    assert hardware.real_gpus(["0"], environment) == {}
+    found(tmp_path, "echo GPU-8f01; echo GPU-3a02; echo GPU-77", None, {})
+    assert hardware.real_gpus(["1", "GPU-8f", "GPU-no"], environment) == {"GPU-3a02": "1", "GPU-8f01": "GPU-8f"}
+
+
+@pytest.mark.parametrize(
+    ("validities", "grace", "term"),
+    [
+        ([(300, 300)], 30, (1268, 1298)),
+        ([(300, 300)], 3600, (1223, 1298)),
+        ([(300, 300), (20, 20)], 30, (1014, 1019)),
+        ([(0, 300), (300, 300)], 30, (968, 998)),
+    ],
+)
+def test_a_job_ends_before_the_first_of_its_leases(validities, grace, term):
+    assert term_of(1000, validities, grace) == term
 
 
 def test_a_control_group_limits_cores_and_memory():

@@ -7,7 +7,7 @@ know it.
 
 import json
 from contextlib import suppress
-from typing import Iterable, NamedTuple
+from typing import Collection, Iterable, NamedTuple
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
@@ -40,6 +40,14 @@ def machine_named(name: str) -> str:
     if not machine:
         raise InvalidRequest("the name of a machine must not be empty")
     return machine
+
+
+def suggestion(name: str, known: Collection[str]) -> str:
+    """For a message about an unknown machine: the most similar known one, in brackets. Empty if there is none."""
+    from difflib import get_close_matches
+
+    short = [other for other in sorted(known) if other.partition(".")[0] == name.partition(".")[0]]
+    return "".join(f" (did you mean {other!r}?)" for other in short[:1] or get_close_matches(name, known, 1))
 
 
 def drained_among(keys: JobKeys, entries: Iterable[KeyValue]) -> dict[str, DrainedMachine]:

@@ -540,10 +540,7 @@ class AsyncJobs(AsyncWorkQueue):
         known = {worker.machine for worker in await self._workers.list()}
         await drains.drain(self._table, name, as_text(reason), self._worker)
         if name not in known:
-            from difflib import get_close_matches
-
-            short = [other for other in sorted(known) if other.partition(".")[0] == name.partition(".")[0]]
-            similar = "".join(f" (did you mean {other!r}?)" for other in short[:1] or get_close_matches(name, known, 1))
+            similar = drains.suggestion(name, known)
             queue = self._prefix[:-1].decode(errors="replace")
             warn("queue %r has no worker on %r%s; it is drained all the same, until `reinstate`", queue, name, similar)
         return name in known

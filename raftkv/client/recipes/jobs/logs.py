@@ -27,8 +27,7 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
         "path": shortened(path, TEXT_BYTES_MAX),
     }
     if last_lines:
-        escaped = shortened(last_lines[-TAIL_BYTES_MAX:], 10 * TAIL_BYTES_MAX)
-        entry["last_lines"] = escaped.encode()[-TAIL_BYTES_MAX:].decode(errors="ignore")
+        entry["last_lines"] = _tail(last_lines)
     if problem:
         entry["problem"] = shortened(problem, NOTE_BYTES_MAX)
     table = claim._jobs._table
@@ -43,10 +42,39 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
     await claim._reporter.send(claim.id, claim.token, write)
 
 
+async def store_late_lines(claim: AsyncJobClaim, machine: str, path: str, last_lines: str) -> Job:
+    """Add the last lines to the entry of a claim that may be lost, as after a cancel or a limit. Returns the job.
+
+    The entry stands in for the claim: its path has the token, so no other job with this id has it. Raises RaftKVError.
+    """
+    own = shortened(machine, NAME_BYTES_MAX), shortened(path, TEXT_BYTES_MAX)
+
+    def add(job: Job) -> Job:
+        logs = [dict(each) for each in job.logs]
+        entry = next((each for each in logs if (each["machine"], each["path"]) == own), None)
+        if entry is None or not last_lines:
+            return job
+        # When one rank fails, the others are stopped. Their lines must not push out those that show the cause.
+        if job.workers > 1 and any("last_lines" in each and each["attempt"] == entry["attempt"] for each in logs):
+            return job
+        entry["last_lines"] = _tail(last_lines)
+        return _with_logs(job, logs)
+
+    return await claim._jobs._table.change(claim.id, add)
+
+
+def _tail(lines: str) -> str:
+    escaped = shortened(lines[-TAIL_BYTES_MAX:], 10 * TAIL_BYTES_MAX)
+    return escaped.encode()[-TAIL_BYTES_MAX:].decode(errors="ignore")
+
+
 def with_log(job: Job, entry: dict[str, Any]) -> Job:
     """The job with this entry as its last one, and without the oldest ones if they are too many."""
     others = [old for old in job.logs if (old["machine"], old["path"]) != (entry["machine"], entry["path"])]
-    logs = [dict(each) for each in (*others, entry)][-LOGS_MAX:]
+    return _with_logs(job, [dict(each) for each in (*others, entry)][-LOGS_MAX:])
+
+
+def _with_logs(job: Job, logs: list[dict[str, Any]]) -> Job:
     for old in [each for each in logs if "last_lines" in each][:-TAILS_MAX]:
         del old["last_lines"]
     return replace(job, logs=logs)

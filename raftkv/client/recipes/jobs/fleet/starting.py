@@ -63,6 +63,14 @@ class Started:
     """Whoever knows that the machine's process and this job have ended may revoke these, to free the job at once."""
     grant: AsyncGrant | None
 
+    def validities(self) -> list[tuple[float, float]]:
+        """For the leases of the claim and of the grant: the seconds for which each is certain to live, and its TTL.
+
+        Unlike `claim.valid_for`, they outlast a cancel, after which the work may take its time to end.
+        """
+        holds = [self.claim] if self.grant is None else [self.claim, self.grant]
+        return [(hold._lease.valid_for, hold._lease.kept.ttl) for hold in holds]
+
     async def interrupted(self) -> Interruption:
         """Wait until the claim or the grant is lost, or the grant has reached the pool's `max_run`."""
         grant = self.grant

@@ -1,0 +1,56 @@
+"""Keeps two workers of one host from having the same name in one cluster, or the same GPU.
+
+A guard is a name in Linux's abstract namespace of sockets. Unlike a file, it is the same for all users and needs no
+directory, and it ends with the last process that has it open. The socket never listens. Other systems have no guards.
+"""
+
+import asyncio
+import errno
+import socket
+import sys
+from contextlib import ExitStack
+from hashlib import blake2b
+from typing import Final, Iterable, Mapping
+
+from raftkv.client.results import Member
+from raftkv_cli.exit_codes import Failed
+
+TRIES: Final = 20
+PAUSE_SECONDS: Final = 0.05
+"""A worker that has just been stopped, or the last of its supervisors, may need a moment to go."""
+
+
+def guards_of(members: Iterable[Member], name: str, gpus: Mapping[str, str]) -> dict[str, str]:
+    """What a worker must have to itself, and the error if it cannot. `gpus`: the device's name for each UUID."""
+    ending = "or the jobs of a killed one are still ending"
+    same_name = f"another worker named {name} runs on this host, {ending}: stop it, or give this one its own --name"
+    # Two workers have the same cluster if they know a common member, whatever their endpoints are.
+    found = {f"name {each.name} {each.peer_address} {each.address} {name}": same_name for each in members}
+    for uuid, device in gpus.items():
+        found[f"gpu {uuid}"] = (
+            f"another worker on this host has GPU {device}, {ending}: stop it, or give each worker its own "
+            "CUDA_VISIBLE_DEVICES. One worker can serve several queues, as --queue A,B"
+        )
+    return found
+
+
+async def take(guards: Mapping[str, str], opened: ExitStack) -> list[int]:
+    """Returns their descriptors, which `opened` closes. Raises Failed."""
+    if not sys.platform.startswith("linux"):
+        return []
+    return [await _take(what, refusal, opened) for what, refusal in guards.items()]
+
+
+async def _take(what: str, refusal: str, opened: ExitStack) -> int:
+    address = f"\0raftkv-worker-{blake2b(what.encode(), digest_size=16).hexdigest()}"
+    guard = opened.enter_context(socket.socket(socket.AF_UNIX))
+    for _ in range(TRIES):
+        try:
+            guard.bind(address)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise Failed(f"cannot find out whether another worker runs on this host: {error.strerror}") from None
+            await asyncio.sleep(PAUSE_SECONDS)
+        else:
+            return guard.fileno()
+    raise Failed(refusal)
