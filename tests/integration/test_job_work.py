@@ -130,6 +130,8 @@ def test_a_job_that_hangs_keeps_its_last_lines(site, limit):
     wait_until(lambda: site.jobs.show(job_id).logs[0].get("last_lines") == "working", "the lines", deadline_s=30)
     job = site.jobs.show(job_id)
     assert (job.state, job.error, job.history) == (ended.state, ended.error, ended.history)
+    line = f"was stopped: {job.history[-1]['note']}"
+    wait_until(lambda: line in site.workers[0].log_text(), "the reason", deadline_s=30)
 
 
 @pytest.mark.long
@@ -142,7 +144,7 @@ def test_the_job_of_a_frozen_worker_has_ended_when_it_runs_again(site):
     assert (job.state, job.attempt, (site.folder / "saved").exists()) == ("succeeded", 2, True)
     worker.send(signal.SIGCONT)
     wait_until(lambda: "not renewed in time" in worker.log_text(), "the reason", deadline_s=30)
-    assert site.jobs.show(job_id).logs[0]["last_lines"] == "saving"
+    wait_until(lambda: site.jobs.show(job_id).logs[0].get("last_lines") == "saving", "the lines", deadline_s=30)
 
 
 @pytest.mark.long

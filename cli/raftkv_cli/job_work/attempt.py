@@ -209,18 +209,21 @@ class Attempt:
 
     async def _report_taken(self, ending: Ending) -> None:
         """After a cancel, a limit or an outage. The job is given back if the claim is still valid."""
-        claim = self._claim
-        reason = "its lease was not renewed in time (--ttl)" if ending.was_overdue else ""
+        claim, reason = self._claim, ""
+        if ending.was_overdue:  # said at once, because the cluster may be away
+            self._say("was stopped: its lease was not renewed in time (--ttl)")
+        # This comes first, because it also records a limit that has run out.
+        with suppress(FencingTokenStale, JobNotFound):
+            await claim.nack()
         try:
             job = await store_late_lines(claim, self._setup.machine, self._log_path, last_lines(ending.tail))
-            reason = reason or why_taken(claim.job, job)
+            reason = why_taken(claim.job, job)
         except JobNotFound:
             reason = "it was removed"
         except RaftKVError as error:
             self._say(f"the last lines of its output were not stored: {error.message}")
-        self._say(f"was stopped: {reason or 'its claim has ended'}")
-        with suppress(FencingTokenStale, JobNotFound):  # whoever has taken it has recorded that
-            await claim.nack()
+        if not ending.was_overdue:
+            self._say(f"was stopped: {reason or 'its claim has ended'}")
 
     async def _store_log(self, lines: str = "", problem: str = "") -> None:
         try:

@@ -8,7 +8,7 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import after, read
-from raftkv.client.sansio.txn import Get, Range
+from raftkv.client.sansio.txn import Get
 from raftkv.errors import PermissionDenied
 from raftkv.wire.commands import prefix_range_end
 
@@ -48,7 +48,7 @@ async def _search(kv: ClientOperations, table: bytes, start: bytes, end: bytes) 
     found: set[bytes] = set()
     start = start or b"\0"
     while end == b"\0" or start < end:
-        (keys,) = await read(kv, Range(start, end, limit=PAGE_KEYS, keys_only=True, counted=False))
+        keys = await kv.range(start, end, limit=PAGE_KEYS, keys_only=True, counted=False)
         found.update(match[1] for entry in keys.kvs if table in entry.key and (match := wanted.match(entry.key)))
         if not keys.more:
             break

@@ -155,6 +155,8 @@ async def test_the_report_ranks_the_tenants_of_all_queues(kv, cluster, monkeypat
     await kv.jobs("b").submit_all(["x"] * 300)
     pages, read = [], queue_search.read
     monkeypatch.setattr(queue_search, "read", lambda *arguments: pages.append(1) or read(*arguments))
+    read_range = type(kv).range
+    monkeypatch.setattr(type(kv), "range", lambda *words, **options: pages.append(1) or read_range(*words, **options))
     prefixes = await queues_with_usage(kv)
     assert prefixes == [b"a/x/", b"a/x/y/", b"b/"]
     assert len(pages) < 15, "the jobs are skipped"
