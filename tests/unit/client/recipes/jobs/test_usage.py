@@ -202,7 +202,7 @@ async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv,
 
     jobs = kv.jobs("jobs", ttl=300, resources=HAS)
     await jobs.submit("x", job_id="a", resources={"gpu": 2})
-    setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, 1, "", asyncio.Event(), print)
+    setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
     attempt = Attempt(setup, SimpleNamespace(queue="jobs", claim=await jobs.claim(0)))
     attempt._supervised = run_command
     await attempt.run()
