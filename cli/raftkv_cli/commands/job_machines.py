@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.drain import DrainedMachine, machine_named, sugg
 from raftkv.client.recipes.jobs.machine_search import QueueMachines, machines_by_queue, machines_of
 from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, machine_of, shortened
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines
+from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.workers import Worker
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
@@ -126,12 +126,14 @@ def workers(call: Call) -> None:
     for worker in found:
         record, is_absent = drained.get(worker.machine), worker.machine in absent
         used = in_use.get(worker.name)
-        more = {"drained": record and record._asdict(), "is_absent": is_absent, "used": used}
+        silent = is_silent(worker.name, worker.resources, in_use)
+        more = {"drained": record and record._asdict(), "is_absent": is_absent, "is_silent": silent, "used": used}
         documents.append(worker._asdict() | more)
         shares = ",".join(f"{name}={amount:g}/{worker.resources.get(name)}" for name, amount in (used or {}).items())
         has = ",".join(f"{name}={value}" for name, value in worker.resources.items())
         last = [*([shares] if in_use else []), *([note_on(record, is_absent=is_absent)] if drained else [])]
-        rows.append((worker.name, state_of(worker, record), worker.failures, ",".join(worker.jobs), has, *last))
+        state = "not answering" if silent else state_of(worker, record)
+        rows.append((worker.name, state, worker.failures, ",".join(worker.jobs), has, *last))
     headings = ("worker", "state", "failures", "jobs", "resources", *["used"] * bool(in_use), *["note"] * bool(drained))
     call.show(documents, table=(headings, rows))
 

@@ -10,7 +10,7 @@ from typing import Any, Final, Iterable
 from raftkv.client.recipes.jobs.drain import DrainedMachine, drain, end_drain, read_drained
 from raftkv.client.recipes.jobs.failures import FailureTable
 from raftkv.client.recipes.jobs.placement.amounts import Amounts, numbers_of, without
-from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines
+from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.errors import InvalidRequest, KeyNotFound
@@ -45,7 +45,10 @@ class _Machine:
         return any(worker.is_set_aside for worker in self.workers.get(queue, ()))
 
     def state_in(self, *queues: bytes) -> str:
-        is_busy = any(worker.jobs for queue in queues for worker in self.workers.get(queue, ()))
+        workers = [worker for queue in queues for worker in self.workers.get(queue, ())]
+        if workers and all(is_silent(worker.name, worker.resources, self.records) for worker in workers):
+            return "not_answering"
+        is_busy = any(worker.jobs for worker in workers)
         if all(queue in self.drains for queue in queues):
             return "draining" if is_busy else "drained"
         if any(queue in self.drains for queue in queues):

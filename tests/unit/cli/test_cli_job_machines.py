@@ -2,6 +2,9 @@
 
 import pytest
 
+from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, MachineRecord, pack
+
 
 def test_the_owner_is_shown_and_chooses_jobs(cli, cluster):
     cli("job", "submit", "x", "--id", "a")
@@ -46,6 +49,16 @@ def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
     assert drained.code == 0 and "queue 'a,b' has no worker on 'gpu-1'" in drained.stderr
     (listed,) = cli("job", "workers", "--queue", "a,b", "-o", "json").document
     assert (listed["machine"], listed["is_absent"], listed["drained"]["reason"]) == ("gpu-1", True, "")
+
+
+def test_a_machine_whose_presence_has_ended_is_not_answering(cli, cluster):
+    jobs = cluster.kv.jobs("jobs", worker="gpu-1:7", ttl=300, resources=RUNS_COMMANDS)
+    jobs.submit("x")
+    with jobs.claim(0):
+        assert b"not answering" in cli("job", "workers").stdout
+        lease = cluster.kv.lease_grant(10).id
+        cluster.kv.put(FleetKeys(b"jobs/").machine(lease), pack(MachineRecord("gpu-1:7", {}, {}, [], "")), lease=lease)
+        assert b"busy" in cli("job", "workers").stdout
 
 
 @pytest.fixture

@@ -553,6 +553,8 @@ class AsyncJobs(AsyncWorkQueue):
             similar = drains.suggestion(name, known)
             queue = self._prefix[:-1].decode(errors="replace")
             warn("queue %r has no worker on %r%s; it is drained all the same, until `reinstate`", queue, name, similar)
+        if older := await self._workers.ignoring_drains(name):
+            warn("%s will go on starting jobs, because workers before version 0.3.2 ignore a drain", ", ".join(older))
         return name in known
 
     async def wait_drained(self, machine: str, timeout: float | None = None) -> None:

@@ -7,6 +7,7 @@ from raftkv.client.recipes.jobs.jobs import AsyncJobClaim
 from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, NOTE_BYTES_MAX, TEXT_BYTES_MAX, Job, shortened
 from raftkv.client.recipes.jobs.table import is_claim
 from raftkv.common.limits import KIB
+from raftkv.errors import NoSpace
 
 LOGS_MAX: Final = 32
 TAILS_MAX: Final = 2
@@ -32,14 +33,23 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
         entry["problem"] = shortened(problem, NOTE_BYTES_MAX)
     table = claim._jobs._table
 
+    refusals: list[NoSpace] = []
+
     async def write() -> Job:
         while True:
             attempt = await table.read_attempt(claim.id, claim.token)
-            written = await table.write(attempt.job, with_log(attempt.job, entry), is_claim(attempt.claim))
+            job, changed = attempt.job, with_log(attempt.job, entry)
+            try:  # the last lines belong to the end of the attempt, so they may use the reserve of a full cluster
+                written = await table.write(job, changed, is_claim(attempt.claim), ends_claim=bool(last_lines))
+            except NoSpace as refusal:  # a wait for space would hold up the report, which needs none
+                refusals.append(refusal)
+                return job
             if written is not None:
                 return written
 
     await claim._reporter.send(claim.id, claim.token, write)
+    if refusals:
+        raise refusals[0]
 
 
 async def store_late_lines(claim: AsyncJobClaim, machine: str, path: str, last_lines: str) -> Job:

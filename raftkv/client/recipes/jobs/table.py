@@ -78,7 +78,7 @@ class Change(NamedTuple):
     claims: Sequence[KeyValue] | None = None
     """The claims of `old`, if the caller knows all of them."""
     ends_claim: bool = False
-    """Whether `also` deletes a claim."""
+    """Whether it is a part of the end of a claim, as when `also` deletes one. Then it may use the reserve."""
     unless_needed: bool = False
     """Whether the end of the job is made only if no job waits for it. That saves a read, and the time to tell them."""
 
@@ -185,7 +185,7 @@ class JobTable(JobReader):
 
         None when it has changed meanwhile, or when one of `conditions` does not hold. `reads`: ids of other jobs, to
         which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
-        `also` deletes a claim.
+        as in Change.
         """
         documents = [Get(self.job_key(job_id)) for job_id in reads or ()]
         written = await self.write_batch([Change(old, new, conditions, also, claims, ends_claim)], also=documents)

@@ -18,10 +18,12 @@ from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IdleWorker, is_idle_worker
+from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import after, page, ranges_of, read
 from raftkv.client.recipes.jobs.drain import drained_among
 from raftkv.client.recipes.jobs.failures import FailureTable, failures_in, is_aside_key
 from raftkv.client.recipes.jobs.model import Job, machine_of
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, unpack_machine
 from raftkv.client.recipes.jobs.resources import checked_resources, has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue
@@ -78,6 +80,7 @@ class _About(NamedTuple):
 
     name: str
     resources: Mapping[str, Any]
+    obeys_drains: bool = False
 
 
 class WorkerTable:
@@ -107,13 +110,25 @@ class WorkerTable:
 
     # Coming and going.
 
-    async def register(self, lease: LeaseHandle, name: str) -> None:
-        """Let others see this worker for as long as its lease lasts."""
+    async def register(self, lease: LeaseHandle, name: str, *, is_machine: bool = False) -> None:
+        """Let others see this worker for as long as its lease lasts. `is_machine`: it is one of fleet/.
+
+        Raises InvalidRequest for any other worker if the queue's machines have a pool, whose quotas it would evade.
+        """
         if self._registered == lease.id:
             return
-        kv, value = self._table.kv, json.dumps({"name": name, "resources": self.resources})
+        kv, prefix = self._table.kv, self._table.prefix
+        value = json.dumps({"name": name, "resources": self.resources, "obeys_drains": True})
         put = Put(self._worker_key(lease.id), value, lease=lease.id)
-        (expected,) = ranges_of(await kv.txn().then(put, page(self._back_prefix(name))).commit())
+        reads = page(self._back_prefix(name)), page(FleetKeys(prefix).machines, limit=1)
+        expected, machines = ranges_of(await kv.txn().then(put, *reads).commit())
+        for machine in filter(None, map(unpack_machine, machines.kvs)):
+            if machine.pool and not is_machine:
+                await kv.delete(self._worker_key(lease.id))
+                raise InvalidRequest(
+                    f"the jobs of queue {printable(prefix[:-1])!r} need a grant of pool {machine.pool!r}, with which "
+                    f"{machine.name} works on it: use `raftkv job work --pool {machine.pool}`, or another queue"
+                )
         self._registered = lease.id
         # Each run of a shell loop can have another process id. So this worker is any one that is expected back on its
         # machine with its resources, and must not count twice.
@@ -181,7 +196,7 @@ class WorkerTable:
             jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
             named[claim.lease] = _About(claim.value.decode(errors="replace"), {})
         named |= self._by_lease(registered)
-        if {machine_of(name) for name, _ in named.values()} - drained.keys() <= set_aside:
+        if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
             set_aside = set()  # there is no better machine
         if with_expected:
             named = dict(filter(None, map(self._expected, back))) | named
@@ -194,10 +209,15 @@ class WorkerTable:
                 failures.get(machine, 0),
                 machine in set_aside,
             )
-            for lease, (name, resources) in named.items()
+            for lease, (name, resources, _) in named.items()
             if with_drained or machine_of(name) not in drained
         )
         return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
+
+    async def ignoring_drains(self, machine: str) -> builtins.list[str]:
+        """The names of the registered workers on a machine that are too old to know a drain."""
+        workers = self._by_lease((await self._read(b"v/"))[0]).values()
+        return sorted(one.name for one in workers if machine_of(one.name) == machine and not one.obeys_drains)
 
     async def census(self, resources: Mapping[str, Any]) -> Census:
         """The workers with these resources that have a claim, wait for one, or are expected back, unless drained."""
@@ -275,7 +295,7 @@ class WorkerTable:
         return [
             frozenset(
                 lease
-                for lease, (name, resources) in workers.items()
+                for lease, (name, resources, _) in workers.items()
                 if has_all(resources, each.resources) and machine_of(name) not in each.failed_on
             )
             for each in wanted
@@ -286,9 +306,9 @@ def _unpack(entry: KeyValue) -> _About | None:
     """None if the key holds something else."""
     try:
         match json.loads(entry.value):
-            case {"name": str(name), "resources": dict(resources)}:
+            case {"name": str(name), "resources": dict(resources), **more}:
                 name.encode()  # it becomes a part of keys
-                return _About(name, checked_resources(resources))
+                return _About(name, checked_resources(resources), more.get("obeys_drains") is True)
     except (ValueError, RecursionError, InvalidRequest):
         pass
     return None

@@ -64,6 +64,7 @@ const LOOKS = {
   idle: ["ring", "quiet"],
   draining: ["clock", "warning"],
   drained: ["stop", "warning"],
+  not_answering: ["warning", "critical"],
   partly_drained: ["stop", "warning"],
   set_aside: ["warning", "critical"],
   critical: ["warning", "critical"],

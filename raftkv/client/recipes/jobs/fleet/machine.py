@@ -171,7 +171,7 @@ class Machine:
             await self._register(jobs)
 
     async def _register(self, jobs: AsyncJobs) -> None:
-        await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker)
+        await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker, is_machine=True)
 
     async def _until_idle(self, seconds: float | None) -> None:
         if seconds is None:

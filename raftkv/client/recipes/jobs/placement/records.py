@@ -15,10 +15,11 @@ its claims is long, so that its jobs go on through an outage.
 
 import json
 from hashlib import blake2b
-from typing import Any, Final, Mapping, NamedTuple, Sequence, TypeAlias
+from typing import Any, Container, Final, Mapping, NamedTuple, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.jobs.model import Job, machine_of
+from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.amounts import Amounts
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
@@ -85,6 +86,11 @@ class Kind(NamedTuple):
 def kind_of(job: Job) -> Kind:
     resources = tuple(sorted(job.resources.items()))
     return Kind(job.tenant, job.priority_class, job.workers, resources, tuple(job.failed_on), job.submitter)
+
+
+def is_silent(worker_name: str, resources: Mapping[str, Any], present: Container[str]) -> bool:
+    """Whether a registered worker is one of `job work` whose presence has ended. `present`: the names in records."""
+    return RUNS_COMMANDS.items() <= resources.items() and worker_name not in present
 
 
 def request_id(lease: int) -> str:

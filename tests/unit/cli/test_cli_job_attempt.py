@@ -1,0 +1,32 @@
+"""What `job work` reports of an attempt, on a cluster in memory."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.testing import Cluster
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
+from raftkv_cli.job_work.attempt import Attempt, Setup
+from raftkv_cli.job_work.supervisor import Ending
+
+
+@pytest.mark.parametrize(("code", "state"), [(0, "succeeded"), (3, "failed")])
+async def test_a_full_cluster_takes_the_end_of_a_job_and_the_last_lines_of_a_failure(tmp_path, code, state):
+    async def run_command(words):
+        return Ending(code, tail="the cause\n")
+
+    cluster = Cluster(upkeep=False)
+    try:
+        jobs = cluster.connect().jobs("jobs", ttl=300)
+        await jobs.submit("x", job_id="a", attempts=1)
+        setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
+        attempt = Attempt(setup, SimpleNamespace(queue="jobs", claim=await jobs.claim(0)))
+        attempt._supervised = run_command
+        cluster.answer([ALARM, 0, 1, NOSPACE, True])
+        await asyncio.wait_for(attempt.run(), 20)
+        job = await jobs.show("a")
+    finally:
+        cluster.close()
+    assert (job.state, [log["last_lines"] for log in job.logs]) == (state, ["the cause"] if code else [])
