@@ -2,6 +2,7 @@
 
 import re
 import threading
+import time
 
 import pytest
 from playwright.sync_api import expect
@@ -211,10 +212,15 @@ def test_text_of_users_stays_text(cluster, kv, open_page):
 
 
 def test_a_narrow_screen(cluster, kv, open_page):
+    with kv.jobs("counted", resources={"gpu": 8}) as jobs:  # the page of the usage has a table only after an attempt
+        jobs.submit("x", resources={"gpu": 8}, tenant="speech")
+        with jobs.claim(10) as claim:
+            wait_until(lambda: time.time() > claim.job.history[-1]["when"] + 0.01, "the attempt to take some time")
     for address in PAGES:
         page = open_page(cluster.nodes[0], address, width=375)
         expect(page.get_by_role("table").first).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") <= 375, address
+    kv.delete_prefix("counted/")
 
 
 def test_members_that_fail(cluster, kv, open_page):

@@ -50,6 +50,8 @@ async def test_snippet(healthy, code, capsys):
         if result is not None:
             await result
         rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
-        assert set(kv.leases()) <= rounds | {idle.lease_id for each in kv._idle_leases.values() for idle in each}, (
-            "everything was given back"
-        )
+        # `reinstate` notes for an hour which failures do not count any more, on leases that nobody renews.
+        notes = {pair.lease for part in ("counted/", "k/") for pair in kv.get_prefix(f"teams/{part}")}
+        assert set(kv.leases()) <= rounds | notes | {
+            idle.lease_id for each in kv._idle_leases.values() for idle in each
+        }, "everything was given back"
