@@ -21,7 +21,7 @@ from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobSta
 from raftkv_cli import exit_codes, sweep
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
-from raftkv_cli.commands.job_machines import drain, reinstate, workers
+from raftkv_cli.commands.job_machines import drain, reinstate, silent_workers, workers
 from raftkv_cli.held_command import Outcome, data_variables, is_runnable
 from raftkv_cli.holding import (
     LEFTOVERS,
@@ -299,8 +299,9 @@ def situation(job: Job) -> str:
 def show(call: Call) -> None:
     jobs = jobs_of(call)
     job, why = jobs.show(call.arguments["ID"]), jobs.explain(call.arguments["ID"])
+    silent = silent_workers(call, job)
     if call.output == "json":
-        write_json(asdict(job) | {"why": why, "owner": job.owner})
+        write_json(asdict(job) | {"why": why, "owner": job.owner, "silent_workers": silent})
         return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
     if why and job.state == "failed" and job.unmet:
@@ -309,6 +310,8 @@ def show(call: Call) -> None:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
+    if silent:
+        rows["not answering"] = f"{', '.join(silent)}; unless it comes back, the attempt fails after its --ttl"
     rows |= {"owner": job.owner, "class": job.priority_class}
     rows |= {"directory": job.directory, "result": job.result, "error": job.error}
     for name, text in rows.items():

@@ -12,7 +12,7 @@ from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.drain import DrainedMachine, machine_named, suggestion
 from raftkv.client.recipes.jobs.machine_search import QueueMachines, machines_by_queue, machines_of
-from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, machine_of, shortened
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, RUNNING, Job, machine_of, shortened
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
 from raftkv.client.recipes.jobs.workers import Worker
@@ -136,6 +136,14 @@ def workers(call: Call) -> None:
         rows.append((worker.name, state, worker.failures, ",".join(worker.jobs), has, *last))
     headings = ("worker", "state", "failures", "jobs", "resources", *["used"] * bool(in_use), *["note"] * bool(drained))
     call.show(documents, table=(headings, rows))
+
+
+def silent_workers(call: Call, job: Job) -> list[str]:
+    """The workers of a job that runs under `job work` whose presence has ended."""
+    if job.state != RUNNING or not job.history or "amounts" not in job.history[-1]:
+        return []
+    records = run(read_machines(blocking(call.client), prefix_of(call.key("--queue", "jobs"))))
+    return sorted(set(job.owners) - {record.name for record in records.values()})
 
 
 def used_of(record: MachineRecord) -> dict[str, float]:

@@ -203,7 +203,10 @@ class Attempt:
             await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem)
         if cause:
             self._say(f"failed: {cause}")
-            await claim.fail(f"{cause}: {result}" if result else cause)
+            try:
+                await claim.fail(f"{cause}: {result}" if result else cause)
+            except FencingTokenStale:  # usually another machine of the job has reported its failure first
+                await self._report_taken(ending)
         else:
             await claim.complete(result)
             self._say("succeeded")
@@ -229,6 +232,8 @@ class Attempt:
     async def _store_log(self, lines: str = "", problem: str = "") -> None:
         try:
             await store_log(self._claim, self._setup.machine, self._log_path, last_lines=lines, problem=problem)
+        except FencingTokenStale:
+            pass  # the report says what has ended the claim
         except RaftKVError as error:  # as above the quota; the job's state matters more, and is reported next
             self._say(f"the path and the last lines of its output were not stored: {error.message}")
 

@@ -1,13 +1,16 @@
 """The parts of a machine's loops: they go on through any error, and end together."""
 
 import asyncio
-from contextlib import suppress
-from typing import Any, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine
 
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, pause
 from raftkv.client.recipes.base.waiting import OutageLog
-from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.client.recipes.jobs.placement.records import FleetKeys
+from raftkv.client.sansio.txn import Put
+from raftkv.errors import ClientClosed, NoSpace, RaftKVError
 
 
 async def keep_trying(
@@ -29,6 +32,19 @@ async def keep_trying(
         except RaftKVError as error:
             log.on_failure(error)
             await pause(kv, PAUSE_S)
+
+
+@asynccontextmanager
+async def noting_full(kv: ClientOperations, keys: FleetKeys, presence: int) -> AsyncIterator[None]:
+    """If the block raises NoSpace, say so in the queue. Otherwise `explain` would blame the jobs or the pool."""
+    try:
+        yield
+    except NoSpace as refusal:
+        with suppress(RaftKVError):
+            if await kv.get_kv(keys.full) is None:
+                note = kv.txn().then(Put(keys.full, refusal.message, lease=presence))
+                await reserve.commit(kv, note, ends_work=True)
+        raise
 
 
 async def side_by_side(*coroutines: Coroutine[Any, Any, object]) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Awaitable, Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IDLE_S, UPKEEP_S
@@ -19,10 +20,11 @@ from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.grants import withdraw_unused_requests
-from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
+from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
 from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model import machine_of
 from raftkv.client.recipes.jobs.placement.amounts import CPU, GPU, Amounts, fits, numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import (
     FleetKeys,
@@ -36,7 +38,7 @@ from raftkv.client.recipes.jobs.resources import checked_resources
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
 
 __all__ = ["Interruption", "Machine", "Started"]
 
@@ -159,6 +161,7 @@ class Machine:
         """Raises RaftKVError."""
         if self._pool:
             await AsyncPool(self._kv, self._pool).info()
+        drained = []
         for queue, jobs in self._queues.items():
             # One machine without the pool would start the jobs that wait for a grant.
             for other in (await read_machines(self._kv, jobs._prefix)).values():
@@ -169,6 +172,12 @@ class Machine:
                         "all machines of a queue need the same one, so stop the others first"
                     )
             await self._register(jobs)
+            if await self._kv.get_kv(jobs._table.drained_key(machine_of(jobs._worker))) is not None:
+                drained.append(queue)
+        if drained:
+            others = ",".join(queue for queue in self._queues if queue not in drained)
+            starts = f"but it starts jobs of {others}" if others else "and starts no job until `reinstate`"
+            warn("this machine is drained in %s, %s", ",".join(drained), starts)
 
     async def _register(self, jobs: AsyncJobs) -> None:
         await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker, is_machine=True)
@@ -252,10 +261,14 @@ class Machine:
             try:
                 # The records are part of the start, so that the placer never sees the job gone and its room free.
                 records = self._records(offers, starting=one)
-                await start.claim(one.entry, self._puts(presence, records), self._ttl)
-            except BaseException:
-                self._published = {}
+                async with noting_full(self._kv, self._keys[one.queue], presence.id):
+                    await start.claim(one.entry, self._puts(presence, records), self._ttl)
+            except BaseException as error:
                 await self._end(one.job)
+                if isinstance(error, NoSpace) and not error.may_have_happened:
+                    await self._publish(presence, offers)
+                else:
+                    self._published = {}
                 raise
             if start.job is not None and start.job.attempt.job.workers == 1:
                 self._published = records
@@ -315,7 +328,8 @@ class Machine:
         records = self._records(offers)
         if puts := self._puts(presence, records):
             self._published = {}  # until the answer says that they were written
-            await self._kv.txn().then(*puts).commit()
+            # In a full cluster, the record changes only when a job has ended.
+            await reserve.commit(self._kv, self._kv.txn().then(*puts), ends_work=True)
             self._published = records
 
     # Jobs.

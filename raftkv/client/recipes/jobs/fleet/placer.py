@@ -16,7 +16,7 @@ from raftkv.client.recipes.base.idle_workers import UPKEEP_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs.fleet.grants import KIND_AHEAD_MAX, Request, Requests, demand_of, wanted_requests
-from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
+from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.mirror import WITHOUT_GRANT, Mirror, Queued
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placement, plan
@@ -188,7 +188,9 @@ class _Placer:
         for first in range(0, len(writes), WRITES_MAX):
             # With this put the transaction has a revision of its own, even if the deleted keys are gone already.
             touch = Put(keys.placer, self._jobs._worker, lease=self._presence.id)
-            done = await self._kv.txn().if_(self._is_placer).then(*writes[first : first + WRITES_MAX], touch).commit()
+            txn = self._kv.txn().if_(self._is_placer).then(*writes[first : first + WRITES_MAX], touch)
+            async with noting_full(self._kv, keys, self._presence.id):
+                done = await txn.commit()
             if not done.succeeded:
                 raise LockLost("another machine is the placer now")
             self._written = done.revision

@@ -26,6 +26,9 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
     if len(able) < job.workers:
         return f"It needs {job.workers} machines at once, and only {len(able)} can do it."
 
+    if (full := await table.kv.get_kv(keys.full)) is not None:
+        return f"No job can start: {full.value.decode(errors='replace')}."
+
     offered: list[MachineRecord] = []
     async for entries in pages(table.kv, keys.offers, keys_only=True):
         offers = {entry.key for entry in entries}

@@ -7,6 +7,7 @@
 | `o/LEASE/ID` | job ID is offered to the machine with this presence: `Offer` | the placer's presence |
 | `g/KIND/LEASE` | a request of the pool for a job of this kind. Empty until a job has started with it | the request |
 | `n/KIND` | why the pool refuses requests for this kind, as text | the placer's presence |
+| `n/full` | the error with which the cluster refuses starts for lack of space. The placer deletes it | a presence |
 | `r/ID/CLAIM` | one of the machines of a job for several: `Rank` | its claim |
 
 A machine has two leases. Its presence is short, so that no jobs are offered to a machine that has failed. The lease of
@@ -39,6 +40,7 @@ class FleetKeys:
         self.offers = prefix + FLEET + b"o/"
         self.requests = prefix + FLEET + b"g/"
         self.refusals = prefix + FLEET + b"n/"
+        self.full = self.refusals + b"full"
         self._ranks = prefix + FLEET + b"r/"
 
     def machine(self, presence: int) -> bytes:

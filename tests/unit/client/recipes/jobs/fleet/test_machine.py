@@ -6,6 +6,9 @@ import pytest
 
 from raftkv import InvalidRequest, NewJob, PoolNotFound
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.placement.records import read_machines
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 
 from .simulated import Site, in_virtual_time, use_virtual_ports
@@ -178,6 +181,37 @@ def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
         assert [(one.state, one.attempt) for one in await site.jobs.list()] == [("succeeded", 1)] * 3
 
     scenario(monkeypatch)
+
+
+@pytest.mark.parametrize("pool", ["", "p"])
+def test_a_full_cluster_is_named_as_the_reason_and_ended_jobs_free_their_room(monkeypatch, pool):
+    @in_virtual_time
+    async def scenario(site):
+        await site.kv.pool("p").create({"gpu": 8})
+        await with_machines(site, "a", pool=pool)
+        await site.jobs.submit_all([job("1", 5, gpu=8), job("2", gpu=8)])
+        await asyncio.sleep(2)
+        site.world.cluster.answer([ALARM, 0, 1, NOSPACE, True])
+        await asyncio.sleep(10)
+        assert (await site.jobs.show("1")).state == "succeeded"
+        assert (await site.jobs.explain("2")).startswith("No job can start: ")
+        assert [record.free for record in (await read_machines(site.kv, b"q/")).values()] == [GPUS]
+        site.world.cluster.answer([ALARM, 0, 1, NOSPACE, False])
+        await site.until(lambda: site.places() == {"2": "a"}, 5)
+        await asyncio.sleep(3)
+        assert await site.kv.get_prefix("q/raftkv.fleet/n/") == []
+
+    scenario(monkeypatch)
+
+
+def test_a_machine_warns_at_its_start_of_queues_that_its_drain_does_not_cover(monkeypatch, caplog):
+    @in_virtual_time
+    async def scenario(site):
+        await site.jobs.drain("a")
+        await with_machines(site, "a", queues=["q", "new"])
+
+    scenario(monkeypatch)
+    assert "this machine is drained in q, but it starts jobs of new" in caplog.text
 
 
 @in_virtual_time
