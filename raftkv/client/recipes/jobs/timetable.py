@@ -11,7 +11,7 @@ from typing import Final
 from raftkv.errors import InvalidRequest
 
 EXPRESSION_LETTERS_MAX: Final = 500
-INSTALL: Final = "pip install 'raftkv[cron]'"
+INSTALL: Final = "pip install cronsim tzdata"
 _FORM: Final = "it has the five fields minute, hour, day, month and weekday, as in '0 6 * * mon-fri'"
 _NAMED: Final = {
     "@hourly": "0 * * * *",
