@@ -15,6 +15,8 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from heapq import merge
+from itertools import islice
 from typing import Any, Final, Iterable, Mapping, Sequence
 
 from raftkv.client.process.clock import monotonic
@@ -43,9 +45,8 @@ from raftkv.wire.pools import grant_key
 
 JOBS: Final = "jobs"
 """Each job takes one of this resource, if the pool has it."""
-KIND_AHEAD_MAX: Final = 8
-"""So many requests of one kind are made in advance. When a large job ends, its tenant's small ones can use the room."""
-TENANT_AHEAD_MAX: Final = 64
+AHEAD_MAX: Final = 16
+"""So many requests of one line are made in advance. When a large job ends, its owner's small ones can use the room."""
 REFUSED_S: Final = 10.0
 """How long the placer waits after a refusal until it asks again for that kind."""
 
@@ -59,18 +60,17 @@ def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
     return demand
 
 
-def wanted_requests(startable: Mapping[Kind, int], placed: Mapping[Kind, int]) -> dict[Kind, int]:
-    """How many requests each kind should have. `startable` counts its jobs, and `placed` those that have room.
+def wanted_requests(mirror: Mirror, lines: Iterable[Sequence[Kind]], placed: Mapping[Kind, int]) -> dict[Kind, int]:
+    """How many requests each kind should have. `placed` counts its jobs that have a grant and room.
 
-    The kinds are in the order of their first jobs. Each gets one request before any of its owner gets a second one.
+    A line has the kinds of one owner that compete for the same resources. Only its first jobs have requests, so the
+    pool, which goes by their age, grants them in about the order of the queue.
     """
-    wanted = {kind: placed.get(kind, 0) for kind in startable}
-    ahead: Counter[str] = Counter()
-    for _ in range(KIND_AHEAD_MAX):
-        for kind, jobs in startable.items():
-            if wanted[kind] < jobs and ahead[kind.owner] < TENANT_AHEAD_MAX:
-                wanted[kind] += 1
-                ahead[kind.owner] += 1
+    wanted: Counter[Kind] = Counter()
+    for kinds in lines:
+        waiting = merge(*(islice(mirror.startable(kind), placed.get(kind, 0), None) for kind in kinds))
+        wanted.update(job.kind for job in islice(waiting, AHEAD_MAX))
+    wanted.update(placed)
     return wanted
 
 

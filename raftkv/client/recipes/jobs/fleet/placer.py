@@ -7,15 +7,14 @@ offers are on that lease, so the next placer begins without any.
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from itertools import islice
-from typing import Final, Iterable, Iterator, Mapping, Sequence
+from typing import Container, Final, Iterable, Iterator, Mapping, Sequence
 
 from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
-from raftkv.client.recipes.jobs.fleet.grants import KIND_AHEAD_MAX, Request, Requests, demand_of, wanted_requests
+from raftkv.client.recipes.jobs.fleet.grants import Request, Requests, demand_of, wanted_requests
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.mirror import WITHOUT_GRANT, Mirror, Queued
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
@@ -127,11 +126,8 @@ class _Placer:
             for kind in kinds:
                 candidates[kind] = self._with_grants(kind, self._usable(fleet, kind, by_kind.get(kind.id, ())))
             placements = plan(fleet, candidates, offered)
-            placed = Counter(one.kind for one in placements if one.fits_now)
-            startable = {
-                kind: sum(1 for _ in islice(mirror.startable(kind), placed[kind] + KIND_AHEAD_MAX)) for kind in kinds
-            }
-            wanted = wanted_requests(startable, placed)
+            placed = Counter(one.kind for one in placements if one.fits_now and one.offer.grant is not None)
+            wanted = wanted_requests(mirror, _lines(kinds, fleet, pool, requests.refusals), placed)
             avoid = {kind: self._avoided(fleet, kind, pool) for kind, count in wanted.items() if count}
             planned_s = monotonic() - began_s
             await self._write(placements, requests.refusals)
@@ -194,6 +190,15 @@ class _Placer:
             if not done.succeeded:
                 raise LockLost("another machine is the placer now")
             self._written = done.revision
+
+
+def _lines(kinds: Iterable[Kind], fleet: Fleet, pool: PoolInfo, refused: Container[str]) -> Iterable[Sequence[Kind]]:
+    """The kinds whose jobs wait behind each other. One that the pool refuses must not hold up others."""
+    lines: dict[object, list[Kind]] = {}
+    for kind in kinds:
+        line = kind.owner, kind.priority_class, frozenset(demand_of(kind, pool)), fleet.groups_for(kind)
+        lines.setdefault(kind if kind.id in refused else line, []).append(kind)
+    return lines.values()
 
 
 def _avoids_failed(job: Queued) -> bool:

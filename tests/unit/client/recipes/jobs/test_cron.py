@@ -213,7 +213,7 @@ async def test_a_process_without_the_parser_leaves_the_job_to_others(alone, monk
         await drain(jobs)
         assert await run_hours(jobs) == []
         assert "nobody makes its runs" in await jobs.explain("a")
-        with pytest.raises(InvalidRequest, match=r"raftkv\[cron\]"):
+        with pytest.raises(InvalidRequest, match="pip install cronsim"):
             await jobs.submit("x", cron=HOURLY)
     await jobs.reap()
     assert "nobody" not in await jobs.explain("a")

@@ -7,6 +7,8 @@ from random import Random
 
 import pytest
 
+from raftkv.client.recipes.jobs.fleet.grants import AHEAD_MAX
+
 from .simulated import in_virtual_time, live
 from .test_machine import job, with_machines
 
@@ -32,7 +34,7 @@ async def test_a_job_over_its_quota_holds_no_machine(site):
         "It waits for a grant of pool p, behind other jobs like it. "
         "The request for the first one is over the quota of its tenant."
     )
-    assert Counter(request.state for request in await pool.queue()) == {"granted": 2, "waiting": 8}
+    assert Counter(request.state for request in await pool.queue()) == {"granted": 2, "waiting": AHEAD_MAX}
     await site.until(lambda: site.places() == {"s1": "a", "v": "a"}, 20)
 
 
@@ -50,6 +52,16 @@ async def test_jobs_and_other_requests_share_a_pool(site):
     assert [run.id for run in site.runs] == ["uncounted", "urgent", "plain"]
     await asyncio.sleep(1)
     assert await pool.queue() == []
+
+
+@in_virtual_time
+async def test_the_jobs_of_an_owner_start_in_about_their_order_and_refused_ones_hold_up_none(site):
+    await pool_of(site, {"gpu": 8}, quotas={"*": {"gpu": 4}})
+    refused = [job(f"refused{n}", gpu=8) for n in range(2 * AHEAD_MAX)]
+    await site.jobs.submit_all([*refused, *(job(str(n), 1, gpu=1) for n in range(60)), job("last", 1, gpu=2)])
+    await with_machines(site, "a", pool="p")
+    await site.jobs.wait("last")
+    assert [run.id for run in site.runs].index("last") >= 60 - AHEAD_MAX
 
 
 @in_virtual_time
