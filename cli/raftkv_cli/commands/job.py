@@ -305,7 +305,7 @@ def show(call: Call) -> None:
         return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
     if why and job.state == "failed" and job.unmet:
-        why = f"{why} Once that job exists again, {run_again(call, job.id)}. Or remove this job and submit it anew."
+        why = f"{why} Once that job exists again, {run_again(call, job.id)}. Or remove this job and submit it again."
     elif why and job.has_ended and job.state != "succeeded" and not job.is_recurring:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""

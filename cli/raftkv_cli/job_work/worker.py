@@ -144,7 +144,7 @@ async def free_old_jobs(kv: raftkv.AsyncClient, records: list[state.Record]) -> 
     leases: set[int] = set()
     for name in {held.queue for held in found}:
         with suppress(PermissionDenied):  # the worker has another user now
-            # A cluster that was set up anew gives the same ids to other leases, but does not know that worker.
+            # A cluster that was created again gives the same ids to other leases, but does not know that worker.
             known = {worker.name for worker in await kv.jobs(name).workers()}
             leases.update(*(held.leases for held in found if held.queue == name and held.worker in known))
     for lease in leases:

@@ -1,7 +1,7 @@
 """Makes the runs of the jobs with `cron`. docs/recurring-jobs.md has the rules, and timetable.py the calendar.
 
 Such a job has no `starts`, so older versions see nothing to do. One transaction writes a run and advances the job, on
-the condition that the job is unchanged: no time gets two runs, whoever checks the jobs and however often.
+the condition that the job is unchanged: no time gets two runs, even if several processes check the jobs.
 
 A calendar needs a wall clock, and only one clock should decide. It is the leader's. A worker steps in if no leader has
 checked the jobs in time, and a worker whose clock disagrees with the last one first leaves the check to the others.

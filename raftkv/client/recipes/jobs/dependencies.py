@@ -46,7 +46,7 @@ async def check_needed_labels(table: JobTable, job: Job) -> None:
             if removed := [other for other, state in states.items() if state is None]:
                 raise JobNotFound(
                     f"there is no job {removed[0]!r}, for which this job waits: submit that one again, "
-                    "or remove this job and submit it anew"
+                    "or remove this job and submit it again"
                 )
 
 

@@ -608,7 +608,7 @@ def run_of(job: Job, who: str) -> Job:
         job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
     made = made.submitted(who)
-    if job.submitter:  # the run belongs to the same user, whoever makes it
+    if job.submitter:  # the run belongs to the same user, although the leader makes it
         made.history[0]["user"] = job.submitter
     return made.without_wait(who, "")
 

@@ -206,7 +206,7 @@ class Submitter:
         return [known[job.id] for job in jobs]
 
     async def _refuse_cycle(self, job: Job, known: dict[str, Job]) -> None:
-        """A job of a chain can be removed and submitted anew, so the jobs that it needs may need it."""
+        """A job of a chain can be removed and submitted again, so the jobs that it needs may need it."""
         seen, level = {*job.needs}, [known[name] for name in job.needs]
         while names := sorted({name for other in level for name in other.needs} - seen):
             if job.id in names:

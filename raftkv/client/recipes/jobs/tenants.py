@@ -1,6 +1,6 @@
 """With users: which tenants a submitter may name.
 
-The client checks this, because a job is only keys. It prevents mistakes, but whoever may write the queue can forge it.
+The client checks this, because a job is only keys. It prevents mistakes, but a writer of the queue can forge it.
 """
 
 from contextlib import suppress

@@ -213,7 +213,7 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """
     _, _, compares, success, failure = command
     for compare in compares:
-        # Unlike a range, a comparison reads no history. So whoever sees a pool may compare the key of a grant.
+        # Unlike a range, a comparison reads no history. So a user who sees a pool may compare the key of a grant.
         _require(grants.read.covers(compare[2], compare[4]) if compare[4] else grants.read.covers_key(compare[2]))
     for branch in (success, failure):
         for operation in branch:

@@ -3,8 +3,8 @@
 A request belongs to a kind of job, not to one job: the first job of that kind starts with the first grant. So a sweep
 of any size has few requests, and a job that is cancelled or overtaken costs its tenant no place in the pool.
 
-Each request has a lease of its own, which is renewed by whoever needs it: by the placer while it waits, by the next
-placer after a failure, and by the job's machines from the start on. The key `g/KIND/LEASE` decides between a start and
+Each request has a lease of its own, which its present holder renews: the placer while it waits, the next
+placer after a failure, and the job's machines from the start on. The key `g/KIND/LEASE` decides between a start and
 a withdrawal: the start writes a value into it, and the withdrawal deletes it only if it has none.
 """
 
@@ -98,6 +98,7 @@ async def restart_run_limit(kv: ClientOperations, grant: GrantRecord) -> bool:
 
 
 async def revoke(kv: ClientOperations, lease_id: int) -> None:
+    """Unlike `revoke_all` it raises after an outage, so that the caller repeats it: the grant blocks other requests."""
     with suppress(LeaseNotFound):
         await kv.lease_revoke(lease_id)
 

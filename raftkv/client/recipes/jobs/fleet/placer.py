@@ -48,6 +48,8 @@ async def serve_as_placer(jobs: AsyncJobs, presence: LeaseHandle, pool: str, ttl
 
 
 class _Placer:
+    """The work of the elected machine. `elected_at` is the create revision of its key, and guards its writes."""
+
     def __init__(self, jobs: AsyncJobs, presence: LeaseHandle, elected_at: Revision, pool: str, ttl: float) -> None:
         self._jobs = jobs
         self._kv = jobs.kv

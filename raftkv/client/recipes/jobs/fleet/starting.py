@@ -60,7 +60,7 @@ class Started:
     port: int
     """A port that was free on the machine of rank 0."""
     leases: Sequence[int]
-    """Whoever knows that the machine's process and this job have ended may revoke these, to free the job at once."""
+    """A restarted worker revokes these once the job's processes have ended, which frees the job at once."""
     grant: AsyncGrant | None
 
     def validities(self) -> list[tuple[float, float]]:

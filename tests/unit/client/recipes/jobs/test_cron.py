@@ -1,4 +1,4 @@
-"""Jobs with `cron`: each time gets one run, whoever makes it and whatever the clocks do."""
+"""Jobs with `cron`: each time gets one run, with any number of processes and with wrong clocks."""
 
 import asyncio
 from datetime import datetime
