@@ -35,6 +35,7 @@ import re
 from typing import Any, Callable, Final, Mapping, Sequence
 
 from raftkv.errors import InvalidRequest
+from raftkv.wire import users
 
 POOL_SET: Final = 10
 POOL_DELETE: Final = 11
@@ -71,7 +72,6 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
-USER_LETTERS_MAX: Final = 128
 FIRST_MACHINES_MAX: Final = 500  # in POOL_SET_MACHINES and POOL_ASK, and in a pool of the first format
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
@@ -204,8 +204,8 @@ def _check_avoid(value: Any, most: int = FIRST_MACHINES_MAX) -> None:
 
 
 def _check_user(value: Any) -> None:
-    if type(value) is not str or not 0 < len(value) <= USER_LETTERS_MAX:
-        raise InvalidRequest(f"for_user must be the name of a user, of at most {USER_LETTERS_MAX} characters")
+    if type(value) is not str or not 0 < len(value) <= users.NAME_BYTES_MAX:
+        raise InvalidRequest(f"for_user must be the name of a user, of at most {users.NAME_BYTES_MAX} characters")
 
 
 SETTINGS: Final[Mapping[str, Callable[[Any], None]]] = {
