@@ -6,7 +6,7 @@ resources: [namespace.yaml, ../base]
 # The first one needs the Prometheus operator.
 components: [../monitoring, ../backup]
 images:
-  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.3.2"}
+  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.3.3"}
 patches:
   - {path: storage.yaml}
   - {path: resources.yaml}
