@@ -15,7 +15,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBa
 
 from raftkv.client.blocking.kept_lease import KeptLease
 from raftkv.client.recipes.rendezvous.round import shared_lease_id
-from raftkv.client.recipes.rendezvous.runs import STATE_PREFIX, TorchrunRecord
+from raftkv.client.recipes.rendezvous.torchrun.view import STATE_PREFIX, TorchrunRecord
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import ModRevision, Put, missing
 from raftkv.client.threads_client import Client

@@ -13,10 +13,21 @@ There are four kinds of runs. Each writes down what is shown here beside its own
 import json
 import re
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.rendezvous.model import (
+    GONE,
+    INIT_METHOD,
+    STORE,
+    TORCHFT,
+    TORCHRUN,
+    FoundRun,
+    Participant,
+    RendezvousRun,
+    state_by_lease,
+)
 from raftkv.client.recipes.rendezvous.round import PREFIX, RANKS, close_round, round_prefix
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
@@ -28,18 +39,12 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     next_quorum,
     read_member,
 )
+from raftkv.client.recipes.rendezvous.torchrun.view import STATE_PREFIX, close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.lease_schedule import AT_RISK_BEFORE_END
-from raftkv.client.sansio.txn import ModRevision, Put, Range
-from raftkv.errors import InvalidRequest, LeaseNotFound
+from raftkv.client.sansio.txn import Range
+from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import prefix_range_end
 
-STATE_PREFIX: Final = b"rdzv-state/"
-TORCHRUN: Final = "torchrun"
-INIT_METHOD: Final = "init_method"
-TORCHFT: Final = "torchft"
-STORE: Final = "store"
-GONE: Final = "gone"
 _KEYS_READ: Final = 200
 _KEYS_PER_TXN: Final = 100
 _AGENTS: Final = ".agents"
@@ -47,94 +52,6 @@ _MEETING: Final = ".meeting"
 _ROUND_KEY: Final = re.compile(rb"rdzv/([^/]+)/([0-9]+)/(.*)", re.DOTALL)
 _PART: Final = re.compile(r"(.+?)(?:\.agents|\.[0-9a-f]{16}(?:\.meeting)?)", re.DOTALL)
 """The name of a round that belongs to a run."""
-
-
-class Participant(NamedTuple):
-    """A node of a torchrun job, a replica of a torchft job, or a rank of another one."""
-
-    rank: int | None
-    """None: it has none yet."""
-    name: str
-    """Host and process id, or the id and the address of a replica; empty: unknown."""
-    state: str
-    """present, waiting, spare or missing."""
-
-
-class RendezvousRun(NamedTuple):
-    """One run and its current round."""
-
-    run: str
-    kind: str
-    round: int
-    """Of torchft: the number of the last quorum."""
-    state: str
-    """waiting, running, ended, closed, open (a store), or gone: no participant keeps it alive, so its keys are deleted
-    soon.
-    """
-    size_min: int
-    """How many participants it needs; 0: unknown."""
-    size_max: int
-    participants: list[Participant]
-    cause: str = ""
-    """Why the round began or is awaited, or who has closed the run. Of torchft: why replicas wait, and for whom."""
-    keys: int = 0
-    """The number of keys in a store."""
-
-    @property
-    def missing(self) -> list[Participant]:
-        """The participants that the run waits for, or has lost."""
-        return [one for one in self.participants if one.state == "missing"]
-
-
-class TorchrunRecord(NamedTuple):
-    """What the agents of a torchrun job write down for operators and for each other, beside torch's own state."""
-
-    run: int
-    """The revision at which the run started."""
-    size_min: int = 0
-    size_max: int = 0
-    round: int = 0
-    """The last round that became complete. The first is number 1."""
-    torch_round: int = -1
-    """Its number in torch's state."""
-    nodes: tuple[str, ...] = ()
-    """Its nodes by rank."""
-    joined: tuple[str, ...] = ()
-    left: tuple[str, ...] = ()
-    cause: str = ""
-    failed_on: str = ""
-    """The node whose workers failed first since that round began."""
-    is_running: bool = False
-    """That round is still running."""
-    present: tuple[str, ...] = ()
-    waiting: tuple[str, ...] = ()
-    spares: tuple[str, ...] = ()
-    has_ended: bool = False
-    closed_run: int = -1
-    """The run that an operator has closed: this one, or the one before it under the same id."""
-    closed_because: str = ""
-
-    @property
-    def is_closed(self) -> bool:
-        return self.closed_run == self.run
-
-    def pack(self, state: bytes) -> bytes:
-        """The value of the run's key, with torch's pickled state."""
-        return json.dumps(self._asdict()).encode() + b"\n" + state
-
-    @classmethod
-    def unpack(cls, value: bytes) -> "tuple[TorchrunRecord, bytes]":
-        """The record, and torch's pickled state. States of version 0.1.0 have no record."""
-        line, _, state = value.partition(b"\n")
-        try:
-            fields: dict[str, Any] = {
-                name: tuple(field) if isinstance(field, list) else field
-                for name, field in json.loads(line).items()
-                if name in cls._fields  # a later version may have more
-            }
-            return cls(**fields), state
-        except (ValueError, TypeError, AttributeError):
-            return cls(0), value
 
 
 async def list_runs(kv: ClientOperations, prefix: str = "", *, limit: int = 0, after: str = "") -> list[RendezvousRun]:
@@ -146,7 +63,7 @@ async def list_runs(kv: ClientOperations, prefix: str = "", *, limit: int = 0, a
     return [await read_run(kv, one) for one in wanted[: limit or None]]
 
 
-async def find_runs(kv: ClientOperations, prefix: str = "") -> "list[FoundRun]":
+async def find_runs(kv: ClientOperations, prefix: str = "") -> list[FoundRun]:
     """The runs whose ids start with `prefix`, in the order of their ids, without their details."""
     found = await _find(kv, _starting_with(STATE_PREFIX, prefix), _starting_with(PREFIX, _as_round(prefix)))
     return [one for one in found if one.run.startswith(prefix)]
@@ -165,22 +82,10 @@ async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
     closed = False
     for found in await _find_run(kv, run):
         if found.kind == TORCHRUN:
-            closed |= await _close_torchrun(kv, run, reason)
+            closed |= await close_torchrun(kv, run, reason)
         for prefix in found.rounds:
             closed |= await close_round(kv, prefix, reason)
     return closed
-
-
-class FoundRun(NamedTuple):
-    """A run, before its details are read."""
-
-    run: str
-    kind: str
-    round: int
-    rounds: list[bytes]
-    """The prefixes of the rounds that end with it."""
-    key: KeyValue
-    """Its state if it is one of torchrun, otherwise any of its keys; without the value."""
 
 
 class _RoundKeys(NamedTuple):
@@ -264,75 +169,16 @@ async def _existing(kv: ClientOperations, keys: list[bytes]) -> set[bytes]:
 async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     """The run with its current round."""
     if found.kind == TORCHRUN:
-        return await _read_torchrun(kv, found)
+        return await read_torchrun(kv, found)
     if found.kind == INIT_METHOD:
         with suppress(ValueError, TypeError, LookupError):  # keys of other programs may look like these
             return await _read_init_method(kv, found)
     if found.kind == TORCHFT:
         with suppress(ValueError, TypeError, LookupError, InvalidRequest):
             return await _read_torchft(kv, found)
-    state = await _state(kv, found.key, "open")
+    state = await state_by_lease(kv, found.key, "open")
     values = await kv.range(prefix=found.rounds[0] + b"k/", count_only=True)
     return RendezvousRun(found.run, STORE, found.round, state, 0, 0, [], keys=values.count)
-
-
-async def _state(kv: ClientOperations, key: KeyValue, state: str) -> str:
-    """`state`, or `gone` if no participant renews the lease of the key any more."""
-    if not key.lease:
-        return state
-    try:
-        lease = await kv.lease_ttl(key.lease)
-    except LeaseNotFound:
-        return GONE
-    return state if lease.remaining > AT_RISK_BEFORE_END * lease.ttl else GONE
-
-
-async def _read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
-    key = await kv.get_kv(found.key.key) or found.key
-    record, _ = TorchrunRecord.unpack(key.value)
-    state = await _state(kv, key, "running" if record.is_running else "waiting")
-    cause = record.cause
-    if not record.is_running:
-        cause = f"workers failed on {record.failed_on}" if record.failed_on else ""
-    return RendezvousRun(
-        found.run,
-        TORCHRUN,
-        record.round + (not record.is_running),
-        "closed" if record.is_closed else "ended" if record.has_ended else state,
-        record.size_min,
-        record.size_max,
-        _nodes(record),
-        record.closed_because if record.is_closed else cause,
-    )
-
-
-def _nodes(record: TorchrunRecord) -> list[Participant]:
-    """The nodes of the last complete round, and those that wait for the next one."""
-    here = record.present if record.is_running else ()
-    nodes = [
-        Participant(rank, name, "present" if name in here else "missing")
-        for rank, name in enumerate(record.nodes)
-        if name in here or name not in record.waiting
-    ]
-    nodes += [Participant(None, name, "waiting") for name in record.waiting]
-    nodes += [Participant(None, name, "spare") for name in record.spares]
-    unknown = 0 if record.is_running else record.size_min - len(nodes)
-    return nodes + [Participant(None, "", "missing")] * unknown
-
-
-async def _close_torchrun(kv: ClientOperations, run: str, reason: str) -> bool:
-    """Mark the run as closed. Its agents find that in the next state that they read."""
-    key = STATE_PREFIX + run.encode()
-    while (found := await kv.get_kv(key)) is not None:
-        record, state = TorchrunRecord.unpack(found.value)
-        closed = record._replace(closed_run=record.run, closed_because=reason)
-        put = Put(key, closed.pack(state), lease=found.lease)
-        try:
-            if (await kv.txn().if_(ModRevision(key) == found.mod_revision).then(put).commit()).succeeded:
-                return True
-        except LeaseNotFound:
-            pass  # all agents have stopped, and the key is deleted
-    return False
 
 
 async def _read_init_method(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
@@ -348,12 +194,12 @@ async def _read_init_method(kv: ClientOperations, found: FoundRun) -> Rendezvous
                 Participant(rank, came.get(rank, "").partition(" ")[2], "waiting" if rank in came else "missing")
                 for rank in range(size)
             ]
-            state = await _state(kv, keys[b"world_size"], "waiting")
+            state = await state_by_lease(kv, keys[b"world_size"], "waiting")
             return RendezvousRun(found.run, INIT_METHOD, found.round, state, size, size, ranks)
     met = [key for prefix in found.rounds if (key := await kv.get_kv(prefix + RANKS)) is not None]
     last = max(met, key=lambda key: key.create_revision, default=None)
     ranks = [] if last is None else [Participant(*row, "present") for row in enumerate(json.loads(last.value))]
-    state = GONE if last is None else await _state(kv, last, "running")
+    state = GONE if last is None else await state_by_lease(kv, last, "running")
     return RendezvousRun(found.run, INIT_METHOD, found.round, state, len(ranks), len(ranks), ranks)
 
 
@@ -376,7 +222,7 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     if isinstance(following, Waiting) and following.reason:
         cause = f"{following.reason}; awaited: {', '.join(following.missing) or 'new replicas'}"
     is_running = any(one.state == "present" for one in replicas)
-    state = await _state(kv, keys[b"life"], "running" if is_running else "waiting")
+    state = await state_by_lease(kv, keys[b"life"], "running" if is_running else "waiting")
     size = options.min_replicas, len(replicas)
     return RendezvousRun(found.run, TORCHFT, last.number, state, *size, replicas, cause)
 

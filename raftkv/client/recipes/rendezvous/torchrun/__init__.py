@@ -1,0 +1,1 @@
+"""The runs of torchrun's agents, without torch."""
