@@ -1,11 +1,11 @@
 """The URL of a job's rendezvous, `raftkv://a:2379,b:2379/RUN?round=1&ttl=30`, with defaults from the environment.
 
-torchrun passes run and restart count to its workers in the environment; a plain script gives them in the URL. This
+torchrun passes run and round to its workers in the environment; a plain script gives them in the URL. This
 module does not need torch.
 """
 
-from typing import Any, Mapping, NamedTuple
-from urllib.parse import parse_qs, unquote, urlsplit
+from typing import Any, Final, Mapping, NamedTuple
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
@@ -14,6 +14,13 @@ from raftkv.errors import ConfigError
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"
 CALL_TIMEOUT_S = 30.0  # of calls that do not wait for other ranks: long enough that a job survives an election
+CALL_TIMEOUT_S_MAX: Final = 86_400.0
+ROUND_VARIABLE: Final = "RAFTKV_ROUND"
+"""The agents set it for their workers. torch's own restart count differs between nodes (pytorch#108158)."""
+_TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
+CLIENT_OPTIONS: Final = ("client_timeout", "cluster_name", "tls", *_TLS_FILES)
+"""The options that `client_arguments` knows."""
+_URL_OPTIONS: Final = ("round", "ttl", "rank", "world_size", *CLIENT_OPTIONS)
 
 
 class RendezvousTarget(NamedTuple):
@@ -36,52 +43,82 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
         raise ConfigError(f"{without_login(url)}: is not a URL") from None
     is_cut = "@" in url and "@" not in parts.netloc
     url = without_login(url)
-    query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
     run_id = unquote(parts.path.strip("/")) or environment.get("TORCHELASTIC_RUN_ID", "")
     if not parts.netloc or not run_id or "/" in run_id:
         raise ConfigError(f"{url}: the URL must have the form raftkv://HOST:PORT,HOST:PORT/RUN_ID" + is_cut * _CUT)
-    round_ = query.pop("round", environment.get("TORCHELASTIC_RESTART_COUNT", "0"))
-    rank = query.pop("rank", environment.get("RANK"))
-    world_size = query.pop("world_size", environment.get("WORLD_SIZE"))
-    ttl = query.pop("ttl", str(TTL_S))
-    try:
-        numbers = int(round_), float(ttl), None if rank is None else int(rank)
-        size = None if world_size is None else int(world_size)
-    except ValueError:
-        raise ConfigError(f"{url}: round, ttl, rank and world_size must be numbers") from None
-    endpoints = parts.netloc.rpartition("@")[2]
-    user, _, password = parts.netloc.rpartition("@")[0].partition(":")
-    return RendezvousTarget(
-        endpoints, run_id, numbers[0], numbers[1], client_arguments(query, user, password, url), numbers[2], size
-    )
+    query = _read_query(parts.query, url)
+
+    def integer(name: str, variable: str) -> int | None:
+        source, text = (name, query.pop(name)) if name in query else (variable, environment.get(variable))
+        try:
+            return None if text is None else int(text)
+        except ValueError:
+            raise ConfigError(f"{url}: round, rank and world_size must be numbers, but {source} is {text!r}") from None
+
+    round_ = integer("round", ROUND_VARIABLE) or 0
+    if round_ < 0:
+        raise ConfigError(f"{url}: round must be 0 or more, not {round_}")
+    rank, world_size = integer("rank", "RANK"), integer("world_size", "WORLD_SIZE")
+    ttl_s = read_seconds("ttl", query.pop("ttl"), url) if "ttl" in query else TTL_S
+    login, _, endpoints = parts.netloc.rpartition("@")
+    user, _, password = login.partition(":")
+    client = client_arguments(query, user, password, url)
+    return RendezvousTarget(endpoints, run_id, round_, ttl_s, client, rank, world_size)
+
+
+def _read_query(text: str, url: str) -> dict[str, str]:
+    """The options by name. Raises ConfigError for one that is unknown, or that is repeated with another value."""
+    query: dict[str, str] = {}
+    for name, value in parse_qsl(text, keep_blank_values=True):
+        if name not in _URL_OPTIONS:
+            raise ConfigError(f"{url}: unknown option {name}; the options are {', '.join(_URL_OPTIONS)}")
+        if query.setdefault(name, value) != value:
+            raise ConfigError(f"{url}: {name} is given twice, as {query[name]!r} and {value!r}")
+    return query
 
 
 def client_arguments(query: Mapping[str, str], user: str, password: str, url: str) -> dict[str, Any]:
     """The timeout, cluster name, login and TLS settings, as arguments of `raftkv.Client`.
 
-    Raises ConfigError for an unknown option.
+    Raises ConfigError for an option that is not in CLIENT_OPTIONS or has a wrong value. Its message begins with `url`.
     """
-    left, url = dict(query), without_login(url)
+    url = without_login(url)
+    if unknown := [name for name in query if name not in CLIENT_OPTIONS]:
+        raise ConfigError(f"{url}: unknown option {', '.join(unknown)}")
+    if empty := [name for name, value in query.items() if not value]:
+        raise ConfigError(f"{url}: {empty[0]} is empty: give it a value, or leave it out")
     found: dict[str, Any] = {"timeout": CALL_TIMEOUT_S}
-    if seconds := left.pop("client_timeout", ""):
-        found["timeout"] = _positive_seconds(seconds, url)
-    if name := left.pop("cluster_name", ""):
-        found["cluster_name"] = name
+    if "client_timeout" in query:
+        found["timeout"] = read_seconds("client_timeout", query["client_timeout"], url)
+        if found["timeout"] >= CALL_TIMEOUT_S_MAX:
+            raise ConfigError(f"{url}: client_timeout must be below {CALL_TIMEOUT_S_MAX:g} seconds")
+    if "cluster_name" in query:
+        found["cluster_name"] = query["cluster_name"]
     if user:
         found["user"], found["password"] = unquote(user), unquote(password)
-    files = {name: left.pop(name) for name in ("ca_file", "cert_file", "key_file") if name in left}
-    if left.pop("tls", "") or files:
-        found["tls"] = Tls(files.get("ca_file"), files.get("cert_file"), files.get("key_file"))
-    if left:
-        raise ConfigError(f"{url}: unknown option {', '.join(left)}")
+    files = [name for name in _TLS_FILES if name in query]
+    if read_flag("tls", query["tls"], url) if "tls" in query else files:
+        found["tls"] = Tls(query.get("ca_file"), query.get("cert_file"), query.get("key_file"))
+    elif files:
+        raise ConfigError(f"{url}: tls={query['tls']} contradicts {', '.join(files)}: leave out one of them")
     return found
 
 
-def _positive_seconds(text: str, url: str) -> float:
+def read_flag(name: str, text: str, where: str) -> bool:
+    """The value of the option `name`: 1, true or yes; 0, false or no. Raises ConfigError, which begins with `where`."""
+    if text.lower() in ("1", "true", "yes"):
+        return True
+    if text.lower() in ("0", "false", "no"):
+        return False
+    raise ConfigError(f"{where}: {name} must be 1, true or yes, or 0, false or no, not {text!r}")
+
+
+def read_seconds(name: str, text: str, where: str) -> float:
+    """The value of the option `name`: a positive, finite number. Raises ConfigError, which begins with `where`."""
     try:
         seconds = float(text)
     except ValueError:
         seconds = 0.0
-    if not 0 < seconds < 86_400:
-        raise ConfigError(f"{url}: client_timeout must be a number of seconds, not {text!r}")
+    if not 0 < seconds < float("inf"):
+        raise ConfigError(f"{where}: {name} must be a number of seconds, not {text!r}; write one above 0, such as 30")
     return seconds

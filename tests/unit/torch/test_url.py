@@ -14,7 +14,7 @@ def test_a_url_names_cluster_run_and_login():
 
 
 def test_torchrun_gives_the_rest_in_the_environment():
-    environment = {"TORCHELASTIC_RUN_ID": "run-8", "TORCHELASTIC_RESTART_COUNT": "3", "RANK": "0", "WORLD_SIZE": "2"}
+    environment = {"TORCHELASTIC_RUN_ID": "run-8", "RAFTKV_ROUND": "3", "RANK": "0", "WORLD_SIZE": "2"}
     target = read_url("raftkv://a:2379", environment)
     assert (target.run_id, target.round, target.rank, target.world_size) == ("run-8", 3, 0, 2)
 
@@ -26,6 +26,15 @@ def test_torchrun_gives_the_rest_in_the_environment():
         ("/run?round=x", "must be numbers"),
         ("/run?client_timeout=0", "client_timeout must be a number of seconds, not '0'"),
         ("/run?colour=red", "unknown option colour"),
+        ("/run?colour", "unknown option colour"),
+        ("/run?round=-1", "round must be 0 or more"),
+        ("/run?rank=", "but rank is ''"),
+        *((f"/run?ttl={text}", "ttl must be a number of seconds") for text in ("30s", "", "0", "-1", "inf", "nan")),
+        ("/run?ttl=5&ttl=6", "ttl is given twice, as '5' and '6'"),
+        ("/run?cluster_name=", "cluster_name is empty"),
+        ("/run?tls", "tls is empty"),
+        ("/run?tls=maybe", "tls must be 1, true or yes"),
+        ("/run?tls=0&ca_file=ca.pem", "tls=0 contradicts ca_file"),
     ],
 )
 def test_a_wrong_url_is_refused_without_showing_its_password(rest, message):
@@ -41,3 +50,17 @@ def test_a_password_that_cuts_the_url_is_not_shown(password):
         read_url(f"raftkv://ann:{password}@a:2379/run", {})
     assert "sec" not in str(refused.value)
     assert "ret" not in str(refused.value)
+
+
+def test_the_round_does_not_follow_the_restart_count_which_differs_between_nodes():
+    assert read_url("raftkv://a:2379/run", {"TORCHELASTIC_RESTART_COUNT": "3"}).round == 0
+
+
+@pytest.mark.parametrize("query", ["tls=1", "tls=True", "tls=yes", "ca_file=ca.pem", "tls=1&ca_file=ca.pem"])
+def test_tls_is_switched_on(query):
+    assert read_url(f"raftkv://a:2379/run?{query}", {}).client["tls"]
+
+
+@pytest.mark.parametrize("query", ["", "tls=0", "tls=False", "tls=no"])
+def test_tls_is_left_off(query):
+    assert not read_url(f"raftkv://a:2379/run?{query}", {}).client.get("tls")
