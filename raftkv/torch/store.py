@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.threads_client import Client
-from raftkv.errors import DeadlineExceeded, LockLost, QueueEmpty, RaftKVError
+from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
 from raftkv.torch.url import CALL_TIMEOUT_S
 
 T = TypeVar("T")
@@ -144,21 +144,6 @@ class RaftKVStore(dist.Store):
         return seconds
 
 
-class AgentStore(RaftKVStore):
-    """The store of torchrun's agents.
-
-    They use new keys in each round, so it starts again after an outage that ended it.
-    """
-
-    @property
-    def _store(self) -> Store:
-        try:
-            return self._opened.__enter__()
-        except LockLost:
-            self._opened.close()
-            return self._opened
-
-
 def translated(call: Callable[[], T]) -> T:
     """Calls, and raises the exception that torch expects in place of a RaftKVError."""
     try:
@@ -171,4 +156,4 @@ def translated(call: Callable[[], T]) -> T:
         raise dist.DistNetworkError(f"{error.code}: {error.message}") from error
 
 
-__all__ = ["AgentStore", "RaftKVStore"]
+__all__ = ["RaftKVStore"]

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.view import TorchrunRecord
+from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
 from raftkv_jepsen.machines.waiting import wait_until
 

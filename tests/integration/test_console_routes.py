@@ -20,7 +20,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.logs import store_log
 from raftkv.client.recipes.jobs.options import NewJob
-from raftkv.client.recipes.rendezvous.torchrun.view import TorchrunRecord
+from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
 from raftkv.server.console.events import STREAMS_PER_USER_MAX
 from raftkv.server.console.files import STATIC_PATH

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.client.recipes.rendezvous.torchrun.view import TorchrunRecord
+from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
 from raftkv.torch.meeting import meet
 from raftkv_jepsen.machines.waiting import wait_until

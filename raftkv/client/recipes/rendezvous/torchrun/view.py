@@ -1,77 +1,64 @@
 """What an operator sees of a run of torchrun, and how it is closed."""
 
-import json
-from typing import Any, Final, NamedTuple
-
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.rendezvous.model import (
-    TORCHRUN,
-    FoundRun,
-    Participant,
-    RendezvousRun,
-    state_by_lease,
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.rendezvous.model import GONE, TORCHRUN, FoundRun, Participant, RendezvousRun, state_by_lease
+from raftkv.client.recipes.rendezvous.torchrun import older
+from raftkv.client.recipes.rendezvous.torchrun.records import (
+    CLOSED,
+    ENDED,
+    RUNNING,
+    STATE_PREFIX,
+    WAITING,
+    Run,
+    RunKeys,
+    unpack_node,
+    unpack_run,
 )
+from raftkv.client.recipes.rendezvous.torchrun.rules import Census
+from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import ModRevision, Put
 from raftkv.errors import LeaseNotFound
 
-STATE_PREFIX: Final = b"rdzv-state/"
-
-
-class TorchrunRecord(NamedTuple):
-    """What the agents of a torchrun job write down for operators and for each other, beside torch's own state."""
-
-    run: int
-    """The revision at which the run started."""
-    size_min: int = 0
-    size_max: int = 0
-    round: int = 0
-    """The last round that became complete. The first is number 1."""
-    torch_round: int = -1
-    """Its number in torch's state."""
-    nodes: tuple[str, ...] = ()
-    """Its nodes by rank."""
-    joined: tuple[str, ...] = ()
-    left: tuple[str, ...] = ()
-    cause: str = ""
-    failed_on: str = ""
-    """The node whose workers failed first since that round began."""
-    is_running: bool = False
-    """That round is still running."""
-    present: tuple[str, ...] = ()
-    waiting: tuple[str, ...] = ()
-    spares: tuple[str, ...] = ()
-    has_ended: bool = False
-    closed_run: int = -1
-    """The run that an operator has closed: this one, or the one before it under the same id."""
-    closed_because: str = ""
-
-    @property
-    def is_closed(self) -> bool:
-        return self.closed_run == self.run
-
-    def pack(self, state: bytes) -> bytes:
-        """The value of the run's key, with torch's pickled state."""
-        return json.dumps(self._asdict()).encode() + b"\n" + state
-
-    @classmethod
-    def unpack(cls, value: bytes) -> "tuple[TorchrunRecord, bytes]":
-        """The record, and torch's pickled state. States of version 0.1.0 have no record."""
-        line, _, state = value.partition(b"\n")
-        try:
-            fields: dict[str, Any] = {
-                name: tuple(field) if isinstance(field, list) else field
-                for name, field in json.loads(line).items()
-                if name in cls._fields  # a later version may have more
-            }
-            return cls(**fields), state
-        except (ValueError, TypeError, AttributeError):
-            return cls(0), value
+__all__ = ["STATE_PREFIX", "close_torchrun", "read_torchrun"]
 
 
 async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
+    """The run with the nodes of its last round, and those that wait for the next one."""
     key = await kv.get_kv(found.key.key) or found.key
-    record, _ = TorchrunRecord.unpack(key.value)
-    state = await state_by_lease(kv, key, "running" if record.is_running else "waiting")
+    run = unpack_run(key.value)
+    if run is None:
+        return await _read_older(kv, found, key)
+    entries = [entry async for part in pages(kv, RunKeys(found.run).nodes(run.generation)) for entry in part]
+    census = Census(run, filter(None, (unpack_node(entry.value) for entry in entries)))
+    state = run.state if run.has_ended or census.ready or census.working else GONE
+    number = run.round + (run.state == WAITING and not (state == GONE and run.round))
+    size = run.size_min, run.size_max
+    return RendezvousRun(found.run, TORCHRUN, number, state, *size, _participants(run, census), run.cause)
+
+
+def _participants(run: Run, census: Census) -> list[Participant]:
+    is_running = run.state == RUNNING
+    states = {node.id: "present" if is_running else "stopping" for node in census.working}
+    states |= {node.id: "finished" for node in census.finished}
+    ready = {node.id for node in census.ready}
+    # The keys of the nodes are deleted when all have finished.
+    otherwise = "finished" if run.state == ENDED and not run.has_lost_nodes else "missing"
+    found = [
+        Participant(rank, name, states.get(node_id, otherwise))
+        for rank, (node_id, name) in enumerate(zip(run.ids, run.names, strict=True))
+        if node_id not in ready
+    ]
+    found += [Participant(None, node.name, "stopping") for node in census.working if node.id not in census.ranked]
+    waits = "spare" if is_running and len(run.ids) >= run.size_max else "waiting"
+    found += [Participant(None, name, waits) for name in sorted(node.name for node in census.ready)]
+    return found + [Participant(None, "", "missing")] * (run.size_min - len(found) if run.state == WAITING else 0)
+
+
+async def _read_older(kv: ClientOperations, found: FoundRun, key: KeyValue) -> RendezvousRun:
+    record, _ = older.TorchrunRecord.unpack(key.value)
+    state = await state_by_lease(kv, key, RUNNING if record.is_running else WAITING)
     cause = record.cause
     if not record.is_running:
         cause = f"workers failed on {record.failed_on}" if record.failed_on else ""
@@ -79,38 +66,27 @@ async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
         found.run,
         TORCHRUN,
         record.round + (not record.is_running),
-        "closed" if record.is_closed else "ended" if record.has_ended else state,
+        CLOSED if record.is_closed else ENDED if record.has_ended else state,
         record.size_min,
         record.size_max,
-        _nodes(record),
+        older.participants(record),
         record.closed_because if record.is_closed else cause,
     )
 
 
-def _nodes(record: TorchrunRecord) -> list[Participant]:
-    """The nodes of the last complete round, and those that wait for the next one."""
-    here = record.present if record.is_running else ()
-    nodes = [
-        Participant(rank, name, "present" if name in here else "missing")
-        for rank, name in enumerate(record.nodes)
-        if name in here or name not in record.waiting
-    ]
-    nodes += [Participant(None, name, "waiting") for name in record.waiting]
-    nodes += [Participant(None, name, "spare") for name in record.spares]
-    unknown = 0 if record.is_running else record.size_min - len(nodes)
-    return nodes + [Participant(None, "", "missing")] * unknown
-
-
-async def close_torchrun(kv: ClientOperations, run: str, reason: str) -> bool:
-    """Mark the run as closed. Its agents find that in the next state that they read."""
-    key = STATE_PREFIX + run.encode()
+async def close_torchrun(kv: ClientOperations, run_id: str, reason: str) -> bool:
+    """Mark the run as closed, unless it has ended. Returns whether it exists."""
+    key = RunKeys(run_id).record
     while (found := await kv.get_kv(key)) is not None:
-        record, state = TorchrunRecord.unpack(found.value)
-        closed = record._replace(closed_run=record.run, closed_because=reason)
-        put = Put(key, closed.pack(state), lease=found.lease)
+        if (run := unpack_run(found.value)) is None:
+            record, state = older.TorchrunRecord.unpack(found.value)
+            value = record._replace(closed_run=record.run, closed_because=reason).pack(state)
+        else:
+            value = (run if run.has_ended else run._replace(state=CLOSED, cause=reason)).pack()
+        txn = kv.txn().if_(ModRevision(key) == found.mod_revision).then(Put(key, value, lease=found.lease))
         try:
-            if (await kv.txn().if_(ModRevision(key) == found.mod_revision).then(put).commit()).succeeded:
+            if (await reserve.commit(kv, txn, ends_work=True)).succeeded:
                 return True
         except LeaseNotFound:
-            pass  # all agents have stopped, and the key is deleted
+            pass  # it has expired with the key
     return False

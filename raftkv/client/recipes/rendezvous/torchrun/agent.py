@@ -1,0 +1,340 @@
+"""One node's part in a run: it joins rounds, notices when they are over, and reports how its workers have ended."""
+
+import asyncio
+import os
+from contextlib import suppress
+from typing import Awaitable, Callable, Final, TypeVar
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.outages import is_temporary, through_outages
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.round import round_ended
+from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
+from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
+from raftkv.client.recipes.rendezvous.torchrun.records import (
+    AGENTS_STORE,
+    CLOSED,
+    ENDED,
+    FAILED,
+    FINISHED,
+    GAVE_UP,
+    READY,
+    RUNNING,
+    WORKERS_STORE,
+    WORKING,
+    Node,
+    Run,
+    listed,
+)
+from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
+from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
+from raftkv.common.printable import printable
+from raftkv.errors import RaftKVError
+
+FIRST_REPORT_S: Final = 5.0
+REPORT_EVERY_S: Final = 30.0
+LOOK_EVERY_S: Final = 1.0
+"""At the agent's own clock and state. It sends no request for that."""
+SHORT_REQUEST_S: Final = 5.0
+EXPIRY_S: Final = 2.0
+"""From the end of a lease until every agent has the record that follows from it."""
+
+T = TypeVar("T")
+
+
+class RunEnded(Exception):
+    """The run has ended, or has gone on without this node. The text says how."""
+
+
+class NotNeeded(RunEnded):
+    """The run has succeeded while this node was a spare."""
+
+
+class NoRound(Exception):
+    """No round has begun in time. The text says who was missing."""
+
+
+class Agent:
+    """For the asyncio client. `log` gets the lines for the user. Other threads may read `is_round_over` and `end`."""
+
+    def __init__(self, kv: ClientOperations, settings: Settings, log: Callable[[str], None]) -> None:
+        self.settings = settings
+        self.round: Run | None = None
+        """The record with which the round began in which this node has workers."""
+        self._kv = kv
+        self._log = log
+        self._title = f"run {settings.run_id!r}"
+        self._changes = Changes()
+        self._record = RecordCopy(kv, settings, self._changes)
+        self._presence = Presence(kv, settings, self._record, self._changes, self._wanted)
+        node_id = f"{self._presence.lease_id:x}"
+        self._node = Node(node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0)
+        self._had_place = False
+        self._lapses_before = 0
+        self._agents_store: AsyncStore | None = None
+        self._serves_workers = False
+        self._is_in_trouble = False
+
+    @property
+    def rank(self) -> int:
+        assert self.round is not None, "it is in a round"
+        return self.round.ids.index(self._node.id)
+
+    @property
+    def end(self) -> End | None:
+        return self._record.end
+
+    @property
+    def is_round_over(self) -> bool:
+        """Whether the workers have to stop. An outage alone is no reason, unless the settings say so."""
+        began, run = self.round, self._record.run
+        if began is None or run is None or self.end is not None:
+            return True
+        is_cut_off = self.settings.stops_when_cut_off and self._presence.lapses > self._lapses_before
+        return is_cut_off or run.state != RUNNING or run.round_name != began.round_name
+
+    def check(self) -> None:
+        """For the thread that watches the workers. Logs outages. Raises RunEnded."""
+        self._presence.check()
+        if self.end is not None:
+            raise self._ended(self.end)
+        if not self.is_round_over:
+            self._log_trouble("the workers go on without the cluster")
+
+    async def join(self, *, has_failed: bool = False, is_restartable: bool = False) -> Run:
+        """Wait for a place in the next round. The workers of the last one must have stopped.
+
+        Raises RunEnded, NoRound, Refused, and RaftKVError if the cluster refuses this client or was never reached.
+        """
+        self._become(state=READY, has_failed=has_failed, is_restartable=is_restartable)
+        await self._quit_round()
+        deadline = Deadline(self.settings.join_s)
+        while True:
+            if self._record.run is None or self._begins_another_run():
+                await self._enter(deadline)
+            if (run := await self._wait_for_place(deadline)) is not None:
+                break
+        self.round, self._had_place, self._lapses_before = run, True, self._presence.lapses
+        self._become(state=WORKING, round=run.round, has_failed=False)
+        self._log(
+            f"{self._title}, round {run.round}: this node is rank {self.rank} (nodes: {len(run.ids)}); "
+            f"joined: {run.joined}; left: {run.left}; cause: {printable(run.cause)}"
+        )
+        if (run.size_min, run.size_max) != (self.settings.size_min, self.settings.size_max):
+            self._log(f"{self._title} has --nnodes={run.size_min}:{run.size_max} from another node, which counts here")
+        return run
+
+    async def _enter(self, deadline: Deadline) -> None:
+        run = await through_outages(self._kv, deadline, self._title, self._record.enter)
+        self._become(round=0)
+        self._presence.start()
+        if run.previous_state and not run.round:
+            before = self._ended(End(run.previous_state, run.previous_cause))
+            self._log(f"the last {before}. This is a new run with its id")
+
+    def _begins_another_run(self) -> bool:
+        """A command that came too late for a run is a job of its own, unless it is known to be a spare of that run."""
+        run = self._record.run
+        if self.end is None or run is None or self._had_place:
+            return False
+        return self.end.state in (ENDED, FAILED) and (run.was_abandoned or not self.settings.is_spare)
+
+    async def _wait_for_place(self, deadline: Deadline) -> Run | None:
+        """None: the run has ended, and this node begins another one."""
+        report_at, behind, behind_since = monotonic() + FIRST_REPORT_S, "", 0.0
+        while True:
+            self._presence.check()
+            run, trouble = self._record.run, self._presence.trouble
+            assert run is not None, "it has entered a generation"
+            if self._begins_another_run():
+                return None
+            if self.end is not None:
+                raise self._ended(self.end)
+            if self._node.id in run.ids and run.round > self._node.round:
+                if run.state == RUNNING:
+                    return run
+                self._become(round=run.round)  # that round was over before this node saw it
+            if trouble is not None and not is_temporary(trouble):
+                raise trouble
+            self._log_trouble("this node waits for the cluster")
+            if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
+                if behind != run.round_name:
+                    behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + LOOK_EVERY_S
+                self._check_place_may_come(run, monotonic() - behind_since)
+                deadline, every_s = Deadline(self.settings.join_s), float("inf")
+            else:
+                behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
+            if deadline.has_passed:
+                raise NoRound(
+                    f"{self._title}: no round has begun within join_timeout ({self.settings.join_s:g} s); "
+                    f"{await self._awaited(run)}"
+                )
+            if monotonic() >= report_at:
+                report_at = monotonic() + every_s
+                self._log(f"{self._title} waits for round {run.round + 1}: {await self._awaited(run)}")
+            else:
+                await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
+
+    def _check_place_may_come(self, run: Run, waited_s: float) -> None:
+        """Raise Refused if this node is one too many, and all others have had the time to turn out as lost."""
+        may_wait = self.settings.is_spare or self._had_place or len(run.ids) < run.size_max
+        if not may_wait and waited_s > run.lost_after_s + EXPIRY_S:
+            raise Refused(
+                f"is already running on {listed(run.names)}, and --nnodes allows no more nodes. Give another job an "
+                "--rdzv-id of its own. To let this node wait as a spare, start it with --rdzv-conf=spares=1"
+            )
+
+    async def _awaited(self, run: Run) -> str:
+        """Whom this node waits for."""
+        trouble = self._presence.trouble
+        if trouble is None:
+            try:
+                note = await self._kv.get_kv(self._record.keys.coordinator(run.generation), timeout=SHORT_REQUEST_S)
+            except RaftKVError as error:
+                trouble = error
+        if trouble is not None:
+            return f"this node is out of touch with the run: {trouble.code}: {trouble.message}"
+        if note is not None and note.value:
+            return printable(note.value.decode(errors="replace"))
+        if run.state == RUNNING:
+            return f"round {run.round} has no free place; it runs on {listed(run.names)}"
+        return "the node that counts the others does not answer, and is replaced when it is lost"
+
+    async def in_round(self, call: Callable[[], Awaitable[T]]) -> T:
+        """The result of a call that waits for other nodes. Raises LockLost as soon as the round is over."""
+
+        async def until_over() -> None:
+            await self._changes.until(lambda: self.is_round_over)
+            raise round_ended(printable((self.end or self._record.run or End("", "")).cause) or "a new one begins")
+
+        result: T = await first_of(until_over(), call())
+        return result
+
+    def agents_store(self) -> AsyncStore:
+        """The store in which the agents of this round tell each other ranks and addresses. Use it by `in_round`."""
+        if self._agents_store is None:
+            self._agents_store = self._kv.rendezvous(self._stores(), AGENTS_STORE, ttl=self.settings.ttl_s)
+        return self._agents_store
+
+    def workers_store(self) -> AsyncStore:
+        """The store of this round's workers, which lasts through any outage. The caller closes it first."""
+        self._serves_workers = True
+        return self._kv.rendezvous(self._stores(), WORKERS_STORE, ttl=self.settings.keep_s)
+
+    def _stores(self) -> str:
+        assert self.round is not None, "it is in a round"
+        return self._record.keys.stores(self.round)
+
+    async def finish(self, timeout: float) -> None:
+        """Report that the workers have succeeded, and wait for so many seconds at most until those of all nodes have.
+
+        Raises RunEnded if their work does not count: the run was closed, or has gone on without this node.
+        """
+        assert self.round is not None, "it is in a round"
+        self._become(state=FINISHED)
+        began, deadline, report_at = self.round, Deadline(timeout), monotonic() + REPORT_EVERY_S
+        while self.end is None and not self._is_replaced() and not deadline.has_passed:
+            run = self._record.run or began
+            if self._presence.published == self._node and run.state != RUNNING:
+                # The others restart. If they finish instead, the last of them waits here for the end.
+                deadline = deadline.at_most(EXPIRY_S)
+            self._log_trouble("the workers have finished, and this node waits for the cluster to report it")
+            if monotonic() >= report_at:
+                report_at = monotonic() + REPORT_EVERY_S
+                self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
+            await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
+        if self._presence.attempted != self._node:
+            if self._is_replaced():
+                raise RunEnded(
+                    f"{self._title} has gone on without this node, whose workers finished round {began.round}"
+                )
+            if self.end is not None and self.end.state not in (ENDED, FAILED):
+                raise self._ended(self.end)
+        if self.end is not None and self.end.state != ENDED:
+            self._log(f"the workers of this node have finished; {self._ended(self.end)}")
+        elif self.end is None and (not self.is_round_over or self._presence.published != self._node):
+            self._log(
+                f"{self._title}: this node has finished, and leaves; {await self._awaited(self._record.run or began)}"
+            )
+
+    async def give_up(self, timeout: float) -> None:
+        """Report that the workers have failed for good. Waits until the run has noted it, or for `timeout` s."""
+        self._become(state=GAVE_UP)
+
+        def is_noted() -> bool:
+            run = self._record.run
+            return self.end is not None or self._is_replaced() or (run is not None and self._node.id in run.gave_up)
+
+        await first_of(self._changes.until(is_noted), asyncio.sleep(timeout))
+        if not is_noted():
+            self._log(f"{self._title}: this node could not report its failure, so the others will count it as lost")
+        elif self.end is None:
+            self._log(f"{self._title} goes on without this node")
+
+    async def leave(self) -> None:
+        """Stop, and take this node out of the run, so that the others need not wait until it counts as lost."""
+        try:
+            await self._presence.stop(SHORT_REQUEST_S)
+        except RaftKVError as error:
+            self._log(f"{self._title}: this node could not leave: {error.code}: {error.message}")
+            return
+        await self._quit_round()
+        await self._record.close()
+        run = self._record.run
+        if run is not None and run.state == ENDED and not run.has_lost_nodes:
+            with suppress(RaftKVError):  # the record has moved to another lease, unless the cluster was full
+                if not (await self._kv.lease_ttl(run.generation, keys=True, timeout=SHORT_REQUEST_S)).keys:
+                    await self._record.revoke(run.generation)
+
+    async def _quit_round(self) -> None:
+        """Forget the round, and delete the store of its workers if they cannot need it any more.
+
+        That goes with rank 0, as torch's own does. The coordinator does it, too, in case rank 0 is lost.
+        """
+        if self.round is None:
+            return
+        others_work = self._node.state == FINISHED and self.end is None
+        is_stale = self._serves_workers and (self.end is not None or self._is_replaced())
+        is_over = is_stale or (self.end is not None and self.end.state == ENDED) or (self.rank == 0 and not others_work)
+        lease_id = self._record.keys.workers_lease(self.round) if is_over else 0
+        store, self._agents_store, self.round, self._serves_workers = self._agents_store, None, None, False
+        if store is not None:
+            await store.close()
+        if lease_id:
+            await self._record.revoke(lease_id)
+
+    def _wanted(self) -> Node | None:
+        """The node for the cluster. How the workers have ended is news only for the round that they were in."""
+        if self._record.run is None or self.end is not None:
+            return None
+        return None if self._node.state in (FINISHED, GAVE_UP) and self._is_replaced() else self._node
+
+    def _is_replaced(self) -> bool:
+        """Whether a later round than this node's has begun."""
+        run = self._record.run
+        return self.round is not None and run is not None and run.round_name != self.round.round_name
+
+    def _become(self, **fields: object) -> None:
+        self._node = self._node._replace(**fields)  # type: ignore[arg-type]
+        self._changes.notify()
+
+    def _ended(self, end: End) -> RunEnded:
+        cause = printable(end.cause)
+        if end.state == CLOSED:
+            return RunEnded(f"{self._title} was {cause}")
+        if end.state == FAILED:
+            return RunEnded(f"{self._title} has failed: {cause}")
+        has_place = self.round is not None or (self._record.run is not None and self._node.id in self._record.run.ids)
+        kind = NotNeeded if end.state == ENDED and not has_place else RunEnded
+        return kind(f"{self._title} has ended{' without this node' * (self.round is not None)}: {cause}")
+
+    def _log_trouble(self, meanwhile: str) -> None:
+        """One line when an outage begins, and one when it ends."""
+        trouble, was_in_trouble = self._presence.trouble, self._is_in_trouble
+        self._is_in_trouble = trouble is not None
+        if trouble is not None and not was_in_trouble:
+            self._log(f"{self._title}: {meanwhile}: {trouble.code}: {trouble.message}")
+        elif trouble is None and was_in_trouble:
+            self._log(f"{self._title}: this node is in touch with the cluster again")

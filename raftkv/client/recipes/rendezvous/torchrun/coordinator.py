@@ -1,0 +1,144 @@
+"""The coordinator of a run: the one agent that watches all nodes, and writes what the rules make of them.
+
+It has no state that its successor needs. Each write is on the condition that the record is unchanged.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Callable, Final
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
+from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, RUNNING, WAITING, Node, Run, unpack_node
+from raftkv.client.recipes.rendezvous.torchrun.rules import Census, awaited, following
+from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
+from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put
+from raftkv.common.units import Revision
+from raftkv.errors import NoSpace, TooManyLeases
+from raftkv.wire.commands import prefix_range_end
+
+PAUSE_S: Final = 0.05
+"""Between two decisions, each of which looks at all nodes."""
+NOTE_EVERY_S: Final = 1.0
+"""At most so often it writes down whom the run waits for."""
+LOOK_EVERY_S: Final = 0.25
+"""While time alone can change the decision."""
+
+
+class Coordinator:
+    """One term of office. `key` is the coordinator's key, and `returned_at` tells when this node was last back from
+    being lost.
+    """
+
+    def __init__(
+        self,
+        kv: ClientOperations,
+        settings: Settings,
+        record: RecordCopy,
+        changes: Changes,
+        key: KeyValue,
+        returned_at: Callable[[], float],
+    ) -> None:
+        self._kv = kv
+        self._settings = settings
+        self._record = record
+        self._changes = changes
+        self._key = key
+        self._in_office = CreateRevision(key.key) == key.create_revision
+        self._returned_at = returned_at
+        self._nodes: dict[bytes, Node] = {}
+        self._enough_since: float | None = None
+        self._has_decided = False
+        self._note: str | None = None
+        self._noted_at = float("-inf")
+
+    async def run(self, generation: int) -> None:
+        """Until the generation has ended, or it is cancelled. Raises RaftKVError, and may be called again then."""
+        prefix = self._record.keys.nodes(generation)
+        revision = await self._record.refresh()
+        found = [entry async for part in pages(self._kv, prefix, revision=revision) for entry in part]
+        self._nodes = {}
+        for entry in sorted(found, key=lambda entry: entry.create_revision):
+            self._on_node(entry.key, entry.value)
+        await first_of(self._decide(), self._follow(prefix, revision), self._keep_record(generation))
+
+    async def _follow(self, prefix: bytes, revision: Revision) -> None:
+        async with self._kv.watch(prefix=prefix, start_revision=revision + 1) as watch:
+            async for batch in watch.batches():
+                for event in batch.events:
+                    self._on_node(event.key, event.value)
+                self._changes.notify()
+
+    def _on_node(self, key: bytes, value: bytes) -> None:
+        if (node := unpack_node(value)) is None:
+            self._nodes.pop(key, None)
+        else:
+            self._nodes[key] = node
+
+    async def _keep_record(self, generation: int) -> None:
+        while True:
+            await asyncio.sleep(await self._kv.lease_keep_alive_once(generation) / 24)
+
+    async def _decide(self) -> None:
+        while (run := self._record.run) is not None and self._record.end is None:
+            nodes = list(self._nodes.values())
+            census = Census(run, nodes)
+            # If this node was lost, too, the others may be on their way back, and the round can go on.
+            is_patient = bool(census.absent) and monotonic() < self._returned_at() + run.lost_after_s
+            is_last_call_over = self._is_last_call_over(run, census)
+            later = run if is_patient else self._following(run, census, is_last_call_over)
+            if later != run:
+                await self._write(run, later)
+            else:
+                self._has_decided = True
+                is_noted = await self._write_note(awaited(run, census))
+                if self._record.run is run and nodes == list(self._nodes.values()):
+                    is_timed = is_patient or not is_noted or not (self._enough_since is None or is_last_call_over)
+                    await self._changes.next(LOOK_EVERY_S if is_timed else self._settings.keep_s)
+            await asyncio.sleep(PAUSE_S)
+
+    def _is_last_call_over(self, run: Run, census: Census) -> bool:
+        if run.state != WAITING or len(census.ready) < run.size_min:
+            self._enough_since = None
+        elif self._enough_since is None:
+            self._enough_since = monotonic()
+        return self._enough_since is not None and monotonic() >= self._enough_since + self._settings.last_call_s
+
+    def _following(self, run: Run, census: Census, is_last_call_over: bool) -> Run:
+        size = self._settings.size_min, self._settings.size_max
+        if len(census.absent) == len(run.ids) and size != (run.size_min, run.size_max):
+            return run._replace(size_min=size[0], size_max=size[1])  # the id is used again with other --nnodes
+        later = following(run, census, is_last_call_over=is_last_call_over)
+        if later.state == ENDED and not self._has_decided and f"{self._key.lease:x}" not in census.ranked:
+            return later._replace(was_abandoned=True)
+        return later
+
+    async def _write(self, run: Run, later: Run) -> None:
+        """Write the next record, and delete what only the last one needed."""
+        keys, lease_id = self._record.keys, run.generation
+        operations: list[Operation] = []
+        if later.state == ENDED and not later.has_lost_nodes:  # no agent will ask for the record later
+            with suppress(NoSpace, TooManyLeases):
+                lease_id = (await reserve.grant(self._kv, self._settings.ttl_s, ends_work=True)).id
+            prefix = keys.of_generation(run.generation)
+            operations.append(Delete(prefix, prefix_range_end(prefix)))
+        operations += [Put(keys.record, later.pack(), lease=lease_id), Get(keys.record)]
+        is_written = await self._record.write(
+            *operations, conditions=[self._in_office], ends_work=later.state != RUNNING
+        )
+        if is_written and run.round and later.round != run.round:
+            await self._record.revoke(keys.workers_lease(run))
+
+    async def _write_note(self, note: str) -> bool:
+        """Returns whether the key has this note now."""
+        if note != self._note and monotonic() >= self._noted_at + NOTE_EVERY_S:
+            self._noted_at = monotonic()
+            with suppress(NoSpace):  # decisions go on without it
+                await self._kv.txn().if_(self._in_office).then(Put(self._key.key, note, lease=self._key.lease)).commit()
+                self._note = note
+        return note == self._note

@@ -1,0 +1,159 @@
+"""What an agent does in the background: it keeps its lease and its key, and takes over when there is no coordinator."""
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Awaitable, Callable
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S
+from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
+from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator
+from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
+from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, Node, draw_id
+from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
+from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, cancel, first_of
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Get, Put, missing
+from raftkv.errors import LeaseNotFound, RaftKVError, Unreachable
+
+if TYPE_CHECKING:
+    from raftkv.client.kept_lease import AsyncKeptLease
+
+
+class Presence:
+    """`wanted` gives the node that the cluster should have, or None while it should not be written."""
+
+    def __init__(
+        self,
+        kv: ClientOperations,
+        settings: Settings,
+        record: RecordCopy,
+        changes: Changes,
+        wanted: Callable[[], Node | None],
+    ) -> None:
+        self.lease_id = draw_id()
+        self.published: Node | None = None
+        """The node that the cluster has; None while that is not known."""
+        self.attempted: Node | None = None
+        """The last node that was written, or may have been."""
+        self.lapses = 0
+        """How often its lease may have expired."""
+        self._kv = kv
+        self._settings = settings
+        self._record = record
+        self._changes = changes
+        self._wanted = wanted
+        self._office: KeyValue | None = None
+        """The coordinator's key, while it is this agent's."""
+        self._returned_at = float("-inf")
+        self._written_in = 0
+        """The generation in which its key was last found."""
+        self._tasks: list[asyncio.Future[Any]] = []
+        self._error: RaftKVError | None = None
+        self._error_at = float("-inf")
+        self._is_in_touch = True
+
+    @property
+    def trouble(self) -> RaftKVError | None:
+        """Why the node is out of touch with its run. That includes a request that fails at each of its attempts."""
+        return None if self._is_in_touch and monotonic() > self._error_at + 2 * PAUSE_S else self._error
+
+    def start(self) -> None:
+        works = (self._record.follow, self._hold_lease, self._coordinate)
+        self._tasks = self._tasks or [asyncio.ensure_future(self._repeat(work)) for work in works]
+
+    def check(self) -> None:
+        """Raise what has ended one of the tasks. They outlast all errors of the cluster."""
+        for task in self._tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+
+    async def stop(self, timeout: float) -> None:
+        """End the tasks and the lease, so that the others need not wait until it expires. Raises RaftKVError."""
+        tasks, self._tasks = self._tasks, []
+        await cancel(tasks)
+        try:
+            if tasks:
+                await self._kv.lease_revoke(self.lease_id, timeout=timeout)
+        except LeaseNotFound:
+            pass  # it has expired
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await work()
+            except RaftKVError as error:
+                self._on_trouble(error)
+                await asyncio.sleep(PAUSE_S)
+                # The key is read again, and that ends the trouble if it was only this request's.
+                self.published = None
+                self._changes.notify()
+
+    def _on_trouble(self, error: RaftKVError) -> None:
+        self._error, self._error_at, self._is_in_touch = error, monotonic(), False
+        self._changes.notify()
+
+    async def _hold_lease(self) -> None:
+        # A shared lease is renewed if it still exists, and is not revoked when it may have expired. Nothing expires
+        # while the cluster has no leader, so the node keeps its place through such an outage.
+        ttl_s = self._settings.lost_after_s
+        timeout_s = min(self._kv._timeout_s, max(ttl_s / 3, PAUSE_S))
+        async with self._kv.lease(ttl_s, shared_id=self.lease_id, timeout=timeout_s) as lease:
+            try:
+                await first_of(lease.lost.wait(), self._repeat(lambda: self._keep_keys(lease)))
+            finally:
+                self.published = self._office = None
+        self.lapses += 1
+        self._on_trouble(Unreachable(f"no heartbeat has reached the cluster for {ttl_s:g} s"))
+
+    async def _keep_keys(self, lease: "AsyncKeptLease") -> None:
+        """Write the node's key or the coordinator's if one is due. Otherwise wait until that may have changed."""
+        await self._changes.until(self._wanted)
+        node, run, keys = self._wanted(), self._record.run, self._record.keys
+        assert node is not None and run is not None, "it has entered a generation"
+        own_key, office_key = keys.nodes(run.generation) + node.id.encode(), keys.coordinator(run.generation)
+        own, office = (found.kvs for found in await read(self._kv, Get(own_key), Get(office_key)))
+        self._office = office[0] if office and office[0].lease == lease.id else None
+        if not own and self._written_in == run.generation:
+            self._returned_at, self._written_in = monotonic(), 0
+        if node != self._wanted() or self._record.run is not run:
+            return
+        if not own or own[0].value != node.pack():
+            put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
+            before, self.attempted = self.attempted, node
+            if not await self._record.write(put, ends_work=node.state != READY):
+                self.attempted = before
+            return
+        self.published, self._written_in = node, run.generation
+        self._changes.notify()
+        if not office:
+            take_over = self._kv.txn().if_(missing(office_key)).then(Put(office_key, "", lease=lease.id))
+            await reserve.commit(self._kv, take_over, ends_work=True)
+            return
+        self._is_in_touch = True
+        await first_of(
+            wait_keys(self._kv, [own_key, office_key], deadline=Deadline(None), until="deleted", any=True),
+            self._changes.until(lambda: self._wanted() != self.published or self._has_left(run.generation)),
+        )
+
+    def _has_left(self, generation: int) -> bool:
+        return self._record.end is not None or self._record.run is None or self._record.run.generation != generation
+
+    async def _coordinate(self) -> None:
+        await self._changes.until(lambda: self._office is not None and self._record.end is None)
+        key, run = self._office, self._record.run
+        assert key is not None and run is not None, "it has entered a generation"
+
+        def is_over() -> bool:
+            return self._office is None or self._office.create_revision != key.create_revision
+
+        if key.key != self._record.keys.coordinator(run.generation):
+            self._office = None  # of a generation that has ended
+            return
+        coordinator = Coordinator(self._kv, self._settings, self._record, self._changes, key, lambda: self._returned_at)
+        await first_of(
+            self._repeat(lambda: coordinator.run(run.generation)),
+            self._changes.until(lambda: is_over() or self._has_left(run.generation)),
+        )

@@ -1,0 +1,179 @@
+"""The keys and values of a run.
+
+- `rdzv-state/RUN` is the record. Its lease has the number of the generation as its id, and outlives the agents.
+- `rdzv/RUN.nodes/gGENERATION/n/ID` is a node, on the lease ID of its agent.
+- `rdzv/RUN.nodes/gGENERATION/coordinator` is on the lease of the coordinator. Its value says whom the run waits for.
+- `rdzv/RUN.NAME/0/` is the store of the workers in the round with this name, and `rdzv/RUN.NAME/1/` that of the agents.
+"""
+
+import json
+import os
+from typing import Any, Final, Iterable, NamedTuple
+
+from raftkv.client.recipes.rendezvous.round import PREFIX, round_prefix, shared_lease_id
+from raftkv.client.recipes.rendezvous.torchrun.older import CLOSED_STATE, REFUSING_STATE, TorchrunRecord
+from raftkv.common.printable import printable
+
+STATE_PREFIX: Final = b"rdzv-state/"
+NAMES_MAX: Final = 10  # in one line of a log
+WORKERS_STORE: Final = 0
+AGENTS_STORE: Final = 1
+_MARK: Final = b"\nraftkv-run "
+
+# The states of a run. The last three are final.
+WAITING: Final = "waiting"
+RUNNING: Final = "running"
+ENDED: Final = "ended"
+FAILED: Final = "failed"
+CLOSED: Final = "closed"
+
+# The states of a node.
+READY: Final = "ready"
+"""It has no workers, and waits for a round after the one that it names."""
+WORKING: Final = "working"
+FINISHED: Final = "finished"
+"""Its workers have succeeded. Its key is on the lease of the record, so that this stays known when it leaves."""
+GAVE_UP: Final = "gave up"
+"""Its workers have failed, and it does not restart them."""
+
+
+class Node(NamedTuple):
+    """What an agent says about itself."""
+
+    id: str
+    address: str
+    pid: int
+    lost_after_s: float
+    """The TTL of its lease."""
+    wants_rank_0: bool = False
+    is_restartable: bool = False
+    """Its workers may be restarted after a failure: `--max-restarts` is above 0."""
+    state: str = READY
+    round: int = 0
+    """The last round in which it had a place."""
+    has_failed: bool = False
+    """It has left that round because its workers failed."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.address} (pid {self.pid})"
+
+    def pack(self) -> bytes:
+        return json.dumps(self._asdict()).encode()
+
+
+class Run(NamedTuple):
+    """The record of one generation of a run. A new generation begins only when the last one has ended or expired."""
+
+    generation: int
+    size_min: int
+    size_max: int
+    state: str = WAITING
+    cause: str = ""
+    """Why it has this state."""
+    round: int = 0
+    """The last round that has begun. The first is number 1."""
+    round_name: str = ""
+    """Random, so that it differs between two rounds with one number, as before and after a restore of the cluster."""
+    ids: tuple[str, ...] = ()
+    """The nodes of that round, by rank."""
+    names: tuple[str, ...] = ()
+    joined: str = ""
+    left: str = ""
+    has_chosen_rank_0: bool = False
+    lost_after_s: float = 0.0
+    """The longest time after which the loss of one of these nodes is noticed."""
+    failed_on: str = ""
+    """The node whose workers failed first in that round."""
+    gave_up: tuple[str, ...] = ()
+    """The nodes of that round without which the run goes on."""
+    has_lost_nodes: bool = False
+    """A node has gone without finishing. It may only be cut off, and ask for the record much later."""
+    was_abandoned: bool = False
+    """Its agents were all gone when a later one recorded its end."""
+    previous: int = -1
+    """The generation that this one has replaced, with its state and cause, for agents that have missed its end."""
+    previous_state: str = ""
+    previous_cause: str = ""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state not in (WAITING, RUNNING)
+
+    def pack(self) -> bytes:
+        """The value of the record's key. It begins with what older versions understand."""
+        closed = (self.generation, self.cause) if self.state == CLOSED else (self.previous, self.previous_cause)
+        older = TorchrunRecord(
+            self.generation,
+            round=self.round,
+            cause=f"{self.cause} (raftkv 0.3.3 and later show its nodes)",
+            is_running=self.state == RUNNING,
+            has_ended=self.has_ended,
+            closed_run=closed[0],
+            closed_because=closed[1],
+        )
+        start = older.pack(CLOSED_STATE if self.has_ended else REFUSING_STATE)
+        return start + _MARK + json.dumps(self._asdict(), separators=(",", ":")).encode()
+
+
+def unpack_run(value: bytes) -> Run | None:
+    """None: an older version or another program has written it."""
+    start, _, own = value.rpartition(_MARK)
+    try:
+        run = Run(**_known_fields(own, Run._fields)) if start else None
+    except (ValueError, TypeError, AttributeError):
+        return None
+    older, _ = TorchrunRecord.unpack(start)
+    if run is not None and older.is_closed and not run.has_ended:  # by an older version, which keeps our part as it is
+        return run._replace(state=CLOSED, cause=older.closed_because)
+    return run
+
+
+def unpack_node(value: bytes) -> Node | None:
+    """None: another program has written it."""
+    try:
+        return Node(**_known_fields(value, Node._fields))
+    except (ValueError, TypeError, AttributeError):
+        return None
+
+
+def _known_fields(value: bytes, names: tuple[str, ...]) -> dict[str, Any]:
+    """A later version may have more."""
+    fields = json.loads(value).items()
+    return {name: tuple(field) if isinstance(field, list) else field for name, field in fields if name in names}
+
+
+class RunKeys:
+    """The keys of the run with this id."""
+
+    def __init__(self, run_id: str) -> None:
+        self.record = STATE_PREFIX + run_id.encode()
+        self._name = run_id.replace("/", "_")
+
+    def of_generation(self, generation: int) -> bytes:
+        return PREFIX + f"{self._name}.nodes/g{generation:x}/".encode()
+
+    def nodes(self, generation: int) -> bytes:
+        return self.of_generation(generation) + b"n/"
+
+    def coordinator(self, generation: int) -> bytes:
+        return self.of_generation(generation) + b"coordinator"
+
+    def stores(self, run: Run) -> str:
+        """The id of the rendezvous that has the stores of the last round."""
+        return f"{self._name}.{run.round_name}"
+
+    def workers_lease(self, run: Run) -> int:
+        return shared_lease_id(round_prefix(self.stores(run), WORKERS_STORE))
+
+
+def draw_id() -> int:
+    """A number for a generation or a node, which is also the id of its lease."""
+    return (int.from_bytes(os.urandom(8)) >> 1) or 1
+
+
+def listed(names: Iterable[str]) -> str:
+    """The names for a message, at most NAMES_MAX of them."""
+    ordered = sorted(names)
+    more = f" and {len(ordered) - NAMES_MAX} more" if len(ordered) > NAMES_MAX else ""
+    return printable(", ".join(ordered[:NAMES_MAX]) or "none") + more

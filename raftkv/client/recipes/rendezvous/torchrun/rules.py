@@ -1,0 +1,130 @@
+"""When a round begins and ends, and when a run ends: functions of the record and the keys of the nodes.
+
+A round begins only when every node that can be reached has stopped its earlier workers. So two groups train at the same
+time only while one of them is cut off from the cluster.
+"""
+
+import os
+from typing import Iterable
+
+from raftkv.client.recipes.rendezvous.torchrun.records import (
+    ENDED,
+    FAILED,
+    FINISHED,
+    GAVE_UP,
+    READY,
+    RUNNING,
+    WAITING,
+    WORKING,
+    Node,
+    Run,
+    listed,
+)
+
+
+class Census:
+    """The nodes of a run, by what they do. `nodes` are in the order of their arrival."""
+
+    def __init__(self, run: Run, nodes: Iterable[Node]) -> None:
+        self.ready: list[Node] = []
+        """They wait for a round."""
+        self.working: list[Node] = []
+        """They have workers, of the last round or of an earlier one, or are about to start them."""
+        self.finished: list[Node] = []
+        self.gave_up: list[Node] = []
+        self.absent = dict(zip(run.ids, run.names, strict=True))
+        """The nodes of the last round that have left or are lost: their names, by id."""
+        self.ranked = frozenset(run.ids)
+        for node in nodes:
+            has_rank = self.absent.pop(node.id, None) is not None
+            if node.state == WORKING or (node.state == READY and has_rank and node.round < run.round):
+                self.working.append(node)
+            elif node.state == READY:
+                self.ready.append(node)
+            elif has_rank and node.state in (FINISHED, GAVE_UP):
+                (self.finished if node.state == FINISHED else self.gave_up).append(node)
+
+
+def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
+    """The record that follows `run`, which has not ended; `run` itself if nothing changes."""
+    has_failed = bool(run.failed_on or run.gave_up)
+    if census.finished and len(census.finished) + len(census.absent) == len(run.ids) and not has_failed:
+        lost = f", but for those that were lost at the end: {listed(census.absent.values())}" if census.absent else ""
+        has_lost_nodes = run.has_lost_nodes or bool(lost)
+        return run._replace(state=ENDED, cause=f"all nodes have finished{lost}", has_lost_nodes=has_lost_nodes)
+    if any(node.id not in run.gave_up for node in census.gave_up):
+        return _after_giving_up(run, census)
+    if run.state == RUNNING:
+        return _while_running(run, census)
+    is_complete = len(census.ready) >= (run.size_min if is_last_call_over else run.size_max)
+    return _next_round(run, census) if is_complete and not census.working else run
+
+
+def _after_giving_up(run: Run, census: Census) -> Run:
+    """One bad host does not end a job that can do without it."""
+    names = listed(node.name for node in census.gave_up)
+    cause = f"workers failed on {names}, and are not restarted"
+    if sum(node.is_restartable for node in census.ready + census.working) < run.size_min:
+        return run._replace(state=FAILED, cause=cause)
+    gave_up = tuple({*run.gave_up, *(node.id for node in census.gave_up)})
+    return run._replace(state=WAITING, cause=cause, gave_up=gave_up)
+
+
+def _while_running(run: Run, census: Census) -> Run:
+    stopped = [node for node in census.ready if node.id in census.ranked]
+    if failed_on := next((node.name for node in stopped if node.has_failed), ""):
+        return run._replace(state=WAITING, cause=f"workers failed on {failed_on}", failed_on=failed_on)
+    if stopped:
+        return run._replace(state=WAITING, cause=f"a new round was asked for by {listed(n.name for n in stopped)}")
+    if census.finished:
+        return run  # the job is nearly done, and a restart would only repeat its end
+    if census.absent:
+        return run._replace(state=WAITING, cause="nodes left or failed")
+    if census.ready and len(run.ids) < run.size_max:
+        return run._replace(state=WAITING, cause="nodes joined")
+    return run
+
+
+def _next_round(run: Run, census: Census) -> Run:
+    """If there are too many nodes, those of the last round keep their places. Ranks follow the addresses."""
+    by_claim = sorted(census.ready, key=lambda node: (not node.wants_rank_0, node.id not in census.ranked))
+    nodes = sorted(by_claim[: run.size_max], key=lambda node: (not node.wants_rank_0, node.address, node.pid, node.id))
+    ids = {node.id for node in nodes}
+    joined = [node.name for node in nodes if node.id not in census.ranked]
+    left = [name for node_id, name in zip(run.ids, run.names, strict=True) if node_id not in ids]
+    causes = [text for text, some in (("nodes joined", joined), ("nodes left or failed", left)) if some]
+    return run._replace(
+        state=RUNNING,
+        cause=(" and ".join(causes) or run.cause) if run.round else "the run started",
+        # After a restore of the cluster, the nodes know of later rounds than the record does.
+        round=max(run.round, *(node.round for node in census.ready)) + 1,
+        round_name=os.urandom(8).hex(),
+        ids=tuple(node.id for node in nodes),
+        names=tuple(node.name for node in nodes),
+        joined=listed(joined),
+        left=listed(left),
+        has_chosen_rank_0=nodes[0].wants_rank_0,
+        lost_after_s=max(node.lost_after_s for node in nodes),
+        failed_on="",
+        gave_up=(),
+        has_lost_nodes=run.has_lost_nodes or bool(census.absent),
+    )
+
+
+def awaited(run: Run, census: Census) -> str:
+    """Whom the run waits for, as the nodes log it; empty while its round runs and no node has finished."""
+    if run.state == RUNNING:
+        return f"still working: {listed(node.name for node in census.working)}" if census.finished else ""
+    size = str(run.size_min) if run.size_min == run.size_max else f"{run.size_min} to {run.size_max}"
+    parts = [f"{len(census.ready)} of {size} nodes have come: {listed(node.name for node in census.ready)}"]
+    if census.working:
+        parts.append(f"still stopping their workers: {listed(node.name for node in census.working)}")
+    gone = [*census.absent.values(), *(node.name for node in census.gave_up + census.finished)]
+    lacking = run.size_min - len(census.ready) - len(census.working)
+    if lacking > 0:
+        parts.append(f"missing: {lacking}")
+    if gone:
+        parts.append(f"gone since round {run.round}: {listed(gone)}")
+    if lacking <= 0 and not census.working:
+        parts.append("it begins after last_call_timeout, or when no place is free")
+    return "; ".join(parts)

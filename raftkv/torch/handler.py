@@ -1,0 +1,258 @@
+"""torch's interface of a rendezvous, on an agent of recipes/rendezvous/torchrun/ in the client's background thread.
+
+The workers would use a TCPStore on the host of rank 0. In its place, the agents open listeners that serve a store in
+the cluster. The agent of rank 0 opens one for all workers, because scripts expect the host of rank 0 in MASTER_ADDR. If
+the cluster is protected by TLS or a login, that listener would let anyone in. Then each agent opens one on its own
+loopback interface.
+"""
+
+import atexit
+import os
+import threading
+import time
+from contextlib import contextmanager
+from typing import Any, Awaitable, Callable, Final, Iterator, TypeVar, cast
+
+from torch.distributed import DistError
+from torch.distributed.elastic.rendezvous.api import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousGracefulExitError,
+    RendezvousHandler,
+    RendezvousInfo,
+    RendezvousStateError,
+    RendezvousStoreInfo,
+    RendezvousTimeoutError,
+)
+from torch.distributed.elastic.utils.logging import get_logger
+
+from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.client import AsyncClient
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.torchrun.agent import Agent, NoRound, NotNeeded, RunEnded
+from raftkv.client.recipes.rendezvous.torchrun.record_copy import Refused
+from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun
+from raftkv.client.threads_client import Client
+from raftkv.errors import LockLost, RaftKVError
+from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
+from raftkv.torch.rdzv_conf import Conf
+from raftkv.torch.store import RaftKVStore, translated
+from raftkv.torch.url import ROUND_VARIABLE
+
+NAME: Final = "raftkv"
+_ADDRESS_KEY: Final = "raftkv/listener"
+
+T = TypeVar("T")
+
+logger = get_logger(f"torch.distributed.elastic.{NAME}")  # below torch's own, so that it has their handler and format
+
+
+def log(line: str) -> None:
+    logger.warning("%s", line)  # torchrun shows no other level, unless LOGLEVEL is set
+
+
+class RaftKVRendezvousHandler(RendezvousHandler):
+    """The handler of one node. agent_hooks.py calls the methods that torch's interface lacks."""
+
+    def __init__(self, client: Client, conf: Conf) -> None:
+        async def make_agent(kv: AsyncClient) -> Agent:
+            return Agent(kv, conf.settings, log)
+
+        self.is_restartable = False
+        self.thread: threading.Thread | None = None
+        """The one in which the agent works."""
+        self._client = client
+        self._conf = conf
+        self._agent = client.start(make_agent).result()
+        self._pid = os.getpid()
+        self._listener: Listener | None = None
+        self._store: RaftKVStore | None = None
+        self._has_workers = False
+        """torch's agent has started workers, and was not told to stop them."""
+        self._has_left = False
+        atexit.register(self.leave)
+
+    def get_backend(self) -> str:
+        return NAME
+
+    def get_run_id(self) -> str:
+        return self._conf.settings.run_id
+
+    @property
+    def use_agent_store(self) -> bool:
+        """True: the workers connect to the listener, and rank 0 must not open a TCPStore on its port."""
+        return True
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        """Wait for the next round, also through outages. Raises the subclasses of RendezvousError."""
+        self.thread = threading.current_thread()
+        info = self.in_a_whole_round(self._join)
+        self._has_workers = True
+        return info
+
+    def in_a_whole_round(self, meet: Callable[[], T]) -> T:
+        """Repeat a meeting of the agents if its round breaks up before the workers start. That uses no restart."""
+        deadline: Deadline | None = None
+        while True:
+            try:
+                return meet()
+            except DistError as error:
+                self._has_workers = False
+                deadline = deadline or Deadline(self._conf.settings.join_s)
+                cause = error.__cause__
+                may_pass = isinstance(cause, LockLost) or (isinstance(cause, RaftKVError) and is_temporary(cause))
+                if not may_pass or deadline.has_passed:
+                    raise RendezvousConnectionError(f"run {self.get_run_id()!r}: {error}") from error
+                log(f"run {self.get_run_id()!r}: this node joins again before it has started its workers: {error}")
+                if not self._agent.is_round_over:
+                    time.sleep(PAUSE_S)
+
+    def _join(self) -> RendezvousInfo:
+        # torch's agent asks for a new round when the nodes have changed, and otherwise when its workers have failed.
+        has_failed, self._has_workers = self._has_workers, False
+        self._close_stores()
+        with self._as_torch_errors():
+            began = self._call(lambda: self._agent.join(has_failed=has_failed, is_restartable=self.is_restartable))
+        rank, size = self._agent.rank, len(began.ids)
+        if self._conf.rank0 and not began.has_chosen_rank_0:
+            log(f"run {self.get_run_id()!r}: rank0={self._conf.rank0} names no node of this round")
+        os.environ[ROUND_VARIABLE] = str(began.round)  # workers inherit the agent's variables
+        store = self._store = RaftKVStore("", "", store=cast(Store, _AgentsStore(self._agent, self._call)))
+        if rank == 0:
+            address = self._conf.settings.address if self._conf.shares_address and size > 1 else LOOPBACK
+            port = self._listen(bind_address(address))
+            store.set(_ADDRESS_KEY, f"{address} {port}")
+        else:
+            address, port = self._find_listener(store)
+        return RendezvousInfo(store, rank, size, RendezvousStoreInfo(address, port))
+
+    def _find_listener(self, store: RaftKVStore) -> tuple[str, int]:
+        """That of rank 0, if it is shared and can be reached. Otherwise one of this node."""
+        address, port = store.get(_ADDRESS_KEY).decode().split()
+        if address != LOOPBACK:
+            if (error := why_unreachable(address, int(port))) is None:
+                return address, int(port)
+            log(
+                f"the listener of rank 0 at {address} port {port} cannot be reached ({error}): workers of this node "
+                f"get MASTER_ADDR={LOOPBACK}; --local-addr on the host of rank 0 sets another address"
+            )
+        return LOOPBACK, self._listen(LOOPBACK)
+
+    def _listen(self, host: str) -> int:
+        """Open this agent's listener. Returns its port."""
+        try:
+            self._listener = translated(lambda: Listener(self._client, self._agent.workers_store, host))
+        except OSError as error:
+            raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
+        return self._listener.port
+
+    def num_nodes_waiting(self) -> int:
+        """1 if the workers have to stop for a new round, otherwise 0. It sends no request.
+
+        torch's agent asks this all the time while its workers run, and an error ends them. They do not need the cluster
+        to go on, so there is none during an outage. Raises RendezvousClosedError if the run has ended.
+        """
+        with self._as_torch_errors():
+            self._agent.check()
+        is_over = self._agent.round is not None and self._agent.is_round_over
+        self._has_workers &= not is_over
+        return int(is_over)
+
+    def is_closed(self) -> bool:
+        return self._agent.end is not None
+
+    def set_closed(self) -> None:
+        """End the run on all its nodes."""
+        reason = f"closed by the agent on {self._conf.settings.address}"
+        with self._as_torch_errors():
+            run(close_torchrun(blocking(self._client), self.get_run_id(), reason))
+
+    def finish(self, timeout: float) -> None:
+        """The workers have succeeded: wait for so many seconds at most until those of the other nodes have.
+
+        Raises RendezvousClosedError if the run was closed, or has gone on without this node.
+        """
+        with self._as_torch_errors():
+            self._call(lambda: self._agent.finish(timeout))
+
+    def give_up(self) -> None:
+        """The workers have failed or could not start, and are not restarted."""
+        if self._agent.round is not None and self._has_workers:
+            self._call(lambda: self._agent.give_up(self._conf.close_s))
+
+    def leave(self) -> None:
+        """Take this node out of the run, and close its connections."""
+        if self._has_left or os.getpid() != self._pid:
+            return
+        self._has_left = True
+        atexit.unregister(self.leave)
+        try:
+            self._close_stores()
+            self._call(self._agent.leave)
+        finally:
+            self._client.close()
+
+    def shutdown(self) -> bool:
+        """Leave. An agent that is not torch's own does not say how its workers have ended: they count as finished."""
+        try:
+            if not self._has_left and self._agent.round is not None:
+                self._call(lambda: self._agent.finish(PAUSE_S))
+        except RunEnded as error:
+            log(str(error))
+        finally:
+            self.leave()
+        return True
+
+    def _close_stores(self) -> None:
+        listener, store, self._listener, self._store = self._listener, self._store, None, None
+        if listener is not None:
+            listener.close()
+        if store is not None:
+            store.close()
+
+    def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Carry it out in the background thread. It is cancelled if a signal ends the wait."""
+
+        async def carry_out(kv: AsyncClient) -> T:
+            return await call()
+
+        started = self._client.start(carry_out)
+        try:
+            return started.result()
+        finally:
+            started.cancel()
+
+    @contextmanager
+    def _as_torch_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except NotNeeded as error:
+            log(f"{error}. This node was not needed")
+            raise RendezvousGracefulExitError(str(error)) from None
+        except RunEnded as error:
+            log(str(error))
+            raise RendezvousClosedError(str(error)) from None
+        except NoRound as error:
+            raise RendezvousTimeoutError(str(error)) from None
+        except Refused as error:
+            raise RendezvousStateError(f"run {self.get_run_id()!r} {error}") from None
+        except RaftKVError as error:
+            raise RendezvousConnectionError(f"run {self.get_run_id()!r}: {error.code}: {error.message}") from error
+
+
+class _AgentsStore:
+    """The agents' store of one round, with blocking methods. Each call ends as soon as that round is over."""
+
+    def __init__(self, agent: Agent, call: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
+        self._agent = agent
+        self._call = call
+        self._store = agent.agents_store()
+
+    def clone(self) -> "_AgentsStore":
+        return self
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method = getattr(self._store, name)
+        return lambda *args: self._call(lambda: self._agent.in_round(lambda: method(*args)))

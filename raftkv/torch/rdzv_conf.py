@@ -1,0 +1,72 @@
+"""The options of torchrun's `--rdzv-conf`. This module does not need torch."""
+
+import socket
+from typing import Any, Final, Mapping, NamedTuple
+
+from raftkv.client.options import find_target
+from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
+from raftkv.errors import ConfigError
+from raftkv.torch.url import CLIENT_OPTIONS, client_arguments, read_flag, read_seconds
+
+WHERE: Final = "--rdzv-conf"
+CLOSE_S: Final = 30.0
+_OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "master", "user", "password")
+_TORCH: Final = ("join_timeout", "last_call_timeout", "close_timeout", "keep_alive_interval", "keep_alive_max_attempt")
+_ALWAYS_THERE: Final = "timeout"  # torch adds it for its backend `static`
+_FLAGS: Final = ("0", "1", "true", "false", "yes", "no")
+_TLS_SCHEMES: Final = ("https://", "etcds://")
+
+
+class Conf(NamedTuple):
+    settings: Settings
+    client: dict[str, Any]
+    """The arguments of `raftkv.Client`."""
+    shares_address: bool
+    """The agent of rank 0 has the listener for all workers."""
+    close_s: float
+    """How long an agent tries to report that it has failed."""
+    rank0: str
+    """The name of the host that should have rank 0; empty if none is named."""
+    unused: list[str]
+    """The options that have no effect."""
+
+
+def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> Conf:
+    """`base` has the settings that come from other arguments of torchrun. Raises ConfigError."""
+    options = {name: str(value) for name, value in config.items()}
+
+    def seconds(name: str, default: float) -> float:
+        return read_seconds(name, options[name], WHERE) if name in options else default
+
+    def flag(name: str) -> bool:
+        return read_flag(name, options.get(name, "0"), WHERE)
+
+    rank0 = "" if options.get("rank0", "0").lower() in _FLAGS else options["rank0"]
+    host = socket.gethostname()
+    settings = base._replace(
+        lost_after_s=seconds("keep_alive_interval", 5) * seconds("keep_alive_max_attempt", 3),
+        last_call_s=0 if options.get("last_call_timeout") == "0" else seconds("last_call_timeout", base.last_call_s),
+        join_s=seconds("join_timeout", base.join_s),
+        ttl_s=seconds("ttl", base.ttl_s),
+        keep_s=seconds("keep", base.keep_s),
+        is_spare=flag("spares"),
+        wants_rank_0=rank0 in (base.address, host, host.partition(".")[0]) if rank0 else flag("rank0"),
+        stops_when_cut_off=flag("stop_when_cut_off"),
+    )
+    if settings.keep_s < 2 * settings.lost_after_s and "keep" in options:
+        raise ConfigError(f"{WHERE}: keep must be at least {2 * settings.lost_after_s:g} s, to outlast a lost node")
+    user, password = options.get("user", ""), options.get("password", "")
+    client = client_arguments(
+        {name: options[name] for name in CLIENT_OPTIONS if name in options}, user, password, WHERE
+    )
+    target = find_target(endpoints, None, user or None, password, client.get("tls"))
+    is_protected = target.tls or target.user or str(target.endpoints).strip().lower().startswith(_TLS_SCHEMES)
+    master = options.get("master") or ("loopback" if is_protected else "rank0")
+    if master not in ("rank0", "loopback"):
+        raise ConfigError(f"{WHERE}: master must be rank0 or loopback, not {master!r}")
+    unused = [name for name in options if name not in (*known_options(), _ALWAYS_THERE)]
+    return Conf(settings, client, master == "rank0", seconds("close_timeout", CLOSE_S), rank0, unused)
+
+
+def known_options() -> tuple[str, ...]:
+    return (*_OWN, *CLIENT_OPTIONS, *_TORCH)

@@ -1,0 +1,347 @@
+"""The rules of a run, in virtual time. All the while, hosts that reach the cluster train in one group."""
+
+import asyncio
+import pickle
+from functools import wraps
+from inspect import Parameter, signature
+
+import pytest
+
+from raftkv.client.recipes.rendezvous.runs import close_run
+from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
+
+from .hosts import Job
+
+OUTAGES_S = [3, 8, 20, 45, 140]
+
+
+def scenario(test):
+    """The test is a coroutine function whose first argument is the world."""
+
+    @wraps(test)
+    def run(in_virtual_time, **arguments):
+        in_virtual_time(lambda world: test(world, **arguments))
+
+    _, *others = signature(test).parameters.values()
+    run.__signature__ = signature(test).replace(
+        parameters=[Parameter("in_virtual_time", Parameter.POSITIONAL_OR_KEYWORD), *others]
+    )
+    del run.__wrapped__
+    return run
+
+
+async def running(world, size, addresses, **settings):
+    job = Job(world, size, **settings)
+    hosts = [job.start(address) for address in addresses]
+    assert await job.group_of(*hosts) == 1
+    return job, *hosts
+
+
+def states(run):
+    return [(one.name[:1], one.state) for one in run.participants]
+
+
+@scenario
+async def test_a_run_that_succeeds_leaves_nothing_behind(world):
+    job, a, b = await running(world, (2, 2), "ba")
+    assert (a.agent.rank, b.agent.rank) == (1, 0), "ranks follow the addresses"
+    a.exit_code = 0
+    await asyncio.sleep(40)
+    assert a.lines[-1] == "run 'job': this node has finished, and waits; still working: a (pid 1)"
+    assert states(await job.shown()) == [("a", "present"), ("b", "finished")]
+    await job.succeeds(a, b)
+    assert ((run := await job.shown()).state, run.cause, run.missing) == ("ended", "all nodes have finished", [])
+    await asyncio.sleep(32)
+    assert await job.left_behind() == ([], [])
+
+
+@scenario
+async def test_an_idle_run_writes_nothing_and_outlives_the_time_for_which_it_is_kept(world):
+    job, a, b = await running(world, (2, 3), "ab", keep_s=60)
+    await asyncio.sleep(5)
+    before = (await job.kv.range("any")).revision
+    await asyncio.sleep(200)
+    assert (await job.kv.range("any")).revision == before
+    assert await job.group_of(a, b, seconds=0) == 1
+
+
+@scenario
+async def test_a_node_that_works_longer_than_the_others_wait_goes_on(world):
+    job, a, b = await running(world, (1, 2), "ab")
+    a.exit_code = 0
+    assert await job.ends(a, seconds=310) == ["success"]
+    await asyncio.sleep(20)
+    assert b.groups == [(1, 2)] and b.group
+    await job.succeeds(b)
+    assert (await job.shown()).cause == "all nodes have finished"
+
+
+@pytest.mark.parametrize("seconds", OUTAGES_S)
+@pytest.mark.parametrize("away", ["cluster", "hosts"])
+@scenario
+async def test_workers_go_on_through_an_outage_with_their_store(world, away, seconds):
+    job, *hosts = await running(world, (2, 3), "abc")
+    store = hosts[0].agent.workers_store()
+    await store.set("before", "1")
+    if away == "cluster":
+        world.cluster.disconnect()
+        asyncio.get_running_loop().call_later(seconds, world.cluster.reconnect)
+    else:
+        for later_s, host in enumerate(hosts):
+            host.cut_off(seconds + 2 * later_s * (seconds > 8))
+    await asyncio.sleep(seconds + 30)
+    assert [host.groups for host in hosts] == [[(1, 3)]] * 3
+    assert await store.add("before", 1) == 2
+    if seconds > 8:
+        assert [line.split(": ")[1] for line in hosts[1].lines[1:]] == [
+            "the workers go on without the cluster",
+            "this node is in touch with the cluster again",
+        ]
+    await store.close()
+    await job.succeeds(*hosts)
+
+
+@pytest.mark.parametrize("seconds", [20, 140])
+@scenario
+async def test_a_node_that_starts_while_all_are_cut_off_is_joined_by_them(world, seconds):
+    job, a, b = await running(world, (1, 3), "ab")
+    a.cut_off(seconds), b.cut_off(seconds)
+    c = job.start("c")
+    assert await job.group_of(c) == 2
+    await job.group_of(a, b, c, seconds=seconds + 20)
+    await job.succeeds(a, b, c)
+
+
+@scenario
+async def test_with_stop_when_cut_off_the_workers_stop_before_the_others_go_on(world):
+    job, a, b = await running(world, (1, 2), "ab", stops_when_cut_off=True)
+    b.cut_off(45)
+    await job.until(lambda: a.size == 1)
+    assert b.group is None
+    await job.group_of(a, b)
+
+
+@pytest.mark.parametrize("end", ["closed", "finished", "closed, and used again", "finished, and expired"])
+@scenario
+async def test_a_node_that_was_cut_off_does_not_bring_a_run_back(world, end):
+    job, a, b = await running(world, (1, 2), "ab", keep_s=30 if "expired" in end else 3600)
+    b.cut_off(140)
+    if end.startswith("closed"):
+        assert await close_run(job.kv, "job", "closed by ann")
+        assert await job.ends(a) == ["error: run 'job' was closed by ann"]
+    else:
+        await job.group_of(a)
+        await job.succeeds(a)
+    if "expired" in end:
+        await asyncio.sleep(40)
+        await job.kv.compact((await job.kv.put("other", "")).revision)
+    c = job.start("c") if "again" in end else None
+    (said,) = await job.ends(b, seconds=160)
+    assert b.groups == [(1, 2)]
+    wanted = (
+        "was closed by ann" if "closed" in end else "has expired" if "expired" in end else "all nodes have finished"
+    )
+    assert said.startswith("error") and wanted in said
+    if c:
+        assert c.groups == [(1, 1)] and "This is a new run with its id" in c.lines[0]
+
+
+@scenario
+async def test_a_node_that_was_replaced_does_not_report_success(world):
+    job, a, b = await running(world, (1, 2), "ab")
+    b.cut_off(45)
+    await job.group_of(a)
+    b.exit_code = 0
+    assert await job.ends(b) == ["error: run 'job' has gone on without this node, whose workers finished round 1"]
+    assert a.groups == [(1, 2), (2, 1)] and a.group
+
+
+@pytest.mark.parametrize("seconds", OUTAGES_S)
+@scenario
+async def test_the_end_is_reported_after_an_outage(world, seconds):
+    job, a, b = await running(world, (2, 2), "ab")
+    a.cut_off(seconds), b.cut_off(seconds)
+    a.exit_code = b.exit_code = 0
+    assert await job.ends(a, b, seconds=seconds + 20) == ["success"] * 2
+    assert (await job.shown()).state == "ended"
+
+
+@scenario
+async def test_a_job_goes_on_without_a_node_that_has_no_restarts_left_and_takes_it_back(world):
+    job = Job(world, (1, 2))
+    a, b = job.start("a"), job.start("b", restarts=1)
+    for number in (1, 2):
+        assert await job.group_of(a, b) == number
+        b.exit_code = 1
+        await job.until(lambda: b.group is None)
+    assert "cause: workers failed on b (pid 1)" in a.lines[1]
+    assert await job.ends(b) == ["error: workers failed"]
+    await job.group_of(a, again := job.start("b"))
+    await job.succeeds(a, again)
+
+
+@pytest.mark.parametrize(("size", "restarts"), [((1, 2), 0), ((2, 2), 3)])
+@scenario
+async def test_a_job_that_cannot_do_without_a_failed_node_ends_on_all(world, size, restarts):
+    job = Job(world, size)
+    a, b = job.start("a", restarts=restarts), job.start("b", restarts=0)
+    await job.group_of(a, b)
+    b.exit_code = 1
+    assert (await job.ends(a, b))[
+        0
+    ] == "error: run 'job' has failed: workers failed on b (pid 1), and are not restarted"
+    assert (await job.shown()).state == "failed"
+    assert await job.group_of(job.start("a"), job.start("b")) == 1
+
+
+@pytest.mark.parametrize(("dead", "number"), [("coordinator", 1), ("rank 0", 2), ("last rank", 2)])
+@scenario
+async def test_a_node_that_dies_before_a_round_costs_only_the_time_to_notice(world, dead, number):
+    job = Job(world, (3, 3))
+    first = job.start("b", restarts=0)
+    await asyncio.sleep(1)
+    second = job.start("a" if dead == "rank 0" else "z", restarts=0)
+    await asyncio.sleep(1)
+    (first if dead == "coordinator" else second).kill()
+    alive = [second if dead == "coordinator" else first, *(job.start(address, restarts=0) for address in "cd")]
+    assert await job.group_of(*alive, seconds=10) == number
+
+
+@scenario
+async def test_a_round_waits_for_workers_that_are_slow_to_stop(world):
+    job, a, b = await running(world, (1, 3), "ab")
+    a.stops_in_s = 25
+    c = job.start("c")
+    await asyncio.sleep(20)
+    assert states(await job.shown()) == [("a", "stopping"), ("b", "waiting"), ("c", "waiting")]
+    assert "still stopping their workers: a (pid 1)" in c.lines[0]
+    assert await job.group_of(a, b, c) == 2
+
+
+@scenario
+async def test_a_node_that_waits_says_for_whom_and_so_does_its_timeout(world):
+    job, a, _, c = await running(world, (3, 3), "abc", join_s=50)
+    c.kill()
+    state = "2 of 3 nodes have come: a (pid 1), b (pid 1); missing: 1; gone since round 1: c (pid 1)"
+    assert (await job.ends(a, seconds=70)) == [
+        f"error: run 'job': no round has begun within join_timeout (50 s); {state}"
+    ]
+    assert a.lines[1:] == [f"run 'job' waits for round 2: {state}"] * 2
+
+
+@scenario
+async def test_spares_and_second_jobs(world):
+    job, a = await running(world, (1, 1), "a", join_s=20)
+    second, spares = job.start("b"), [job.start(address, is_spare=True) for address in "cd"]
+    assert "is already running on a (pid 1)" in (await job.ends(second))[0]
+    await asyncio.sleep(60)
+    assert states(await job.shown()) == [("a", "present"), ("c", "spare"), ("d", "spare")]
+    assert spares[0].lines == ["run 'job' waits for round 2: round 1 has no free place; it runs on a (pid 1)"]
+    a.exit_code = 1
+    await job.until(lambda: len(a.groups) == 2)
+    a.kill()
+    await job.group_of(spares[0])
+    await job.succeeds(spares[0])
+    assert await job.ends(spares[1]) == ["not needed"]
+
+
+@scenario
+async def test_a_spare_does_not_take_an_abandoned_run_for_its_own(world):
+    job, a, b = await running(world, (1, 2), "ab", is_spare=True)
+    a.exit_code = 0
+    await asyncio.sleep(2)
+    a.kill(), b.kill()
+    await asyncio.sleep(100)
+    assert await job.group_of(job.start("c")) == 1
+
+
+@scenario
+async def test_an_id_is_used_again_with_another_size_after_all_agents_were_killed(world):
+    job, a, b = await running(world, (2, 2), "ab", keep_s=600)
+    await (store := a.agent.workers_store()).set("old", "1")
+    await store.close()
+    a.kill(), b.kill()
+    await asyncio.sleep(20)
+    assert (await job.shown()).state == "gone"
+    c = job.start("c", size_min=1, size_max=1)
+    assert await job.group_of(c) == 2
+    await asyncio.sleep(20)
+    assert not [key for key in (await job.left_behind())[0] if key.endswith(b"/old")]
+    c.kill()
+    await asyncio.sleep(610)
+    assert await job.left_behind() == ([], [])
+
+
+@scenario
+async def test_rank_0_can_be_chosen(world):
+    job = Job(world, (2, 3))
+    hosts = [job.start(address, wants_rank_0=address == "b") for address in "abc"]
+    await job.group_of(*hosts)
+    assert [host.agent.rank for host in hosts] == [1, 0, 2]
+
+
+@pytest.mark.parametrize("end", ["finish", "close"])
+@scenario
+async def test_a_run_ends_on_a_full_cluster(world, end):
+    job, a, b = await running(world, (2, 2), "ab")
+    world.cluster.answer([ALARM, 0, 1, NOSPACE, True])
+    await asyncio.sleep(30)
+    if end == "finish":
+        await job.succeeds(a, b)
+        assert (await job.shown()).state == "ended"
+    else:
+        assert await close_run(job.kv, "job", "closed by ann")
+        assert await job.ends(a, b) == ["error: run 'job' was closed by ann"] * 2
+
+
+@scenario
+async def test_deleted_keys_of_nodes_are_written_again_and_a_deleted_record_ends_the_run(world):
+    job, a, b = await running(world, (2, 2), "ab")
+    await job.kv.delete_prefix("rdzv/")
+    await asyncio.sleep(20)
+    await job.group_of(a, b)
+    await job.kv.delete("rdzv-state/job")
+    assert (
+        await job.ends(a, b)
+        == ["error: run 'job' has ended without this node: its record has expired, or was deleted"] * 2
+    )
+
+
+@scenario
+async def test_rounds_count_on_after_the_record_was_rolled_back(world):
+    job, a, b = await running(world, (2, 2), "ab")
+    backup = await job.kv.get_kv("rdzv-state/job")
+    a.exit_code = 1
+    await job.until(lambda: len(b.groups) == 2)
+    await job.kv.put(backup.key, backup.value, lease=backup.lease)
+    await job.until(lambda: len(b.groups) == 3)
+    assert await job.group_of(a, b) == 3
+
+
+@pytest.mark.parametrize("older_agents", ["alive", "killed", "ended", "of 0.1.0"])
+@scenario
+async def test_a_run_of_an_older_version(world, older_agents):
+    job = Job(world, (1, 1))
+    value = TorchrunRecord(7, has_ended=older_agents == "ended").pack(b"state")
+    lease_id = (await job.kv.lease_grant(30)).id
+    if older_agents == "of 0.1.0":
+        value, lease_id = pickle.dumps("state"), 0
+    await job.kv.put("rdzv-state/job", value, lease=lease_id)
+    a = job.start("a")
+    if older_agents == "alive":
+        await asyncio.sleep(5)
+        await job.kv.put("rdzv-state/job", value, lease=lease_id)
+        assert "has agents of raftkv 0.3.2 or older" in (await job.ends(a))[0]
+    else:
+        await job.group_of(a, seconds=10 if older_agents == "killed" else 2)
+
+
+@scenario
+async def test_an_older_version_closes_a_run(world):
+    job, a = await running(world, (1, 1), "a")
+    found = await job.kv.get_kv("rdzv-state/job")
+    record, state = TorchrunRecord.unpack(found.value)
+    await job.kv.put(found.key, record._replace(closed_run=record.run, closed_because="closed by ann").pack(state))
+    assert await job.ends(a) == ["error: run 'job' was closed by ann"]
