@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import threading
 from datetime import timedelta
 from typing import Any, Final, Iterator
@@ -9,8 +10,10 @@ from typing import Any, Final, Iterator
 from torch.distributed.constants import default_pg_timeout
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.threads_client import Client
 from raftkv.common.input_text import without_login
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, LockLost
+from raftkv.torch.lifetime import release_after_process_group, release_after_rpc
 from raftkv.torch.meeting import meet
 from raftkv.torch.store import RaftKVStore
 from raftkv.torch.url import RendezvousTarget, read_url
@@ -38,7 +41,15 @@ def rendezvous(
     if not 0 <= rank < world_size:
         raise ConfigError(f"{without_login(url)}: rank {rank} is not below the world size, {world_size}")
     store = _MeetingStore(target, rank, world_size, timeout)
-    yield store, rank, world_size
+    caller = sys._getframe(1).f_code.co_name  # any other caller has the store, and can close it
+    try:
+        yield store, rank, world_size
+    except GeneratorExit:  # the caller has returned or failed
+        if caller == "init_process_group":
+            release_after_process_group(store, store.release)
+        elif caller == "init_rpc":
+            release_after_rpc(store.release)
+        raise
     raise RuntimeError("one call makes one rendezvous: call init_process_group again to meet again")
 
 
@@ -54,7 +65,9 @@ class _MeetingStore(RaftKVStore):
         self.set_timeout(timeout)
         self._meeting_timeout_s = timeout.total_seconds()
         self._place = rank, world_size
-        self._have_met = False
+        self._is_open = False
+        self._run_id = ""  # of the ranks' store, once they have met
+        self._token: int | None = None  # of the incarnation that `release` has left
         self._lock = threading.Lock()
         self._rpc_values: dict[str, bytes] = {}
 
@@ -74,17 +87,37 @@ class _MeetingStore(RaftKVStore):
             self._rpc_values.update(zip(keys, self.multi_get(keys), strict=True))
         return self._rpc_values.get(key) or super().get(key)
 
+    def release(self) -> None:
+        """Give up the lease and the connections. A later call, such as one through `group.get_group_store()`, opens
+        them again.
+        """
+        with self._lock:
+            self._is_open = False
+            self._clones.clear()
+            self._rpc_values.clear()
+            self._token = self._opened.token or self._token
+            self._opened.close()
+            if self._client is not None:
+                self._client.close()
+                self._client = None
+
     @property
     def _store(self) -> Store:
-        if not self._have_met:  # checked without the lock too: a fork must not copy a lock that another thread holds
+        if not self._is_open:  # checked without the lock too: a fork must not copy a lock that another thread holds
             with self._lock:
-                if not self._have_met:
-                    self._meet()
+                if not self._is_open:
+                    self._open()
         return self._opened
 
-    def _meet(self) -> None:
-        kv, target, timeout_s = self._client, self._target, self._meeting_timeout_s
-        assert kv is not None, "it has a client of its own"
-        run_id = meet(kv, target.run_id, target.round, *self._place, ttl_s=target.ttl_s, timeout_s=timeout_s)
-        self._opened = kv.rendezvous(run_id, target.round, ttl=target.ttl_s)
-        self._have_met = True
+    def _open(self) -> None:
+        target, timeout_s = self._target, self._meeting_timeout_s
+        kv = self._client = self._client or Client(target.endpoints, **target.client)
+        if not self._run_id:
+            self._run_id = meet(kv, target.run_id, target.round, *self._place, ttl_s=target.ttl_s, timeout_s=timeout_s)
+        # A rank keeps the round alive from now on, also if it only reads.
+        store = kv.rendezvous(self._run_id, target.round, ttl=target.ttl_s).__enter__()
+        if self._token not in (None, store.token):
+            store.close()
+            raise LockLost("the round has ended: its process group was destroyed, or RPC was shut down")
+        self._opened = store
+        self._is_open = True

@@ -10,15 +10,23 @@ wait in the ended attempt go on to the next one. Each attempt has a lease of its
 again does not collect keys.
 """
 
+import logging
 import os
 import socket
+from contextlib import suppress
 from typing import Callable, Final
 
 from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.store import MISSING_S, NAMES_MAX
 from raftkv.client.threads_client import Client
-from raftkv.errors import DeadlineExceeded, InvalidRequest
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 
+logger = logging.getLogger(__name__)
+
+FIRST_REPORT_S: Final = 10.0
+REPORT_S: Final = 30.0
+_REPORT: Final = "report"
 _ATTEMPT: Final = "attempt"
 _CAME: Final = "came"
 _CONFIRMED: Final = "confirmed"
@@ -34,6 +42,8 @@ def meet(
     """
     deadline = Deadline(timeout_s)
     me = f"{_draw_name()} {socket.gethostname()} (pid {os.getpid()})"
+
+    where = f"run {run_id!r}, round {round_}"
 
     def meeting(attempt: str) -> Store:
         return kv.rendezvous(f"{run_id}.{attempt}.meeting", round_, ttl=ttl_s)
@@ -51,9 +61,9 @@ def meet(
             with meeting(attempt) as store:
                 conflict = _join(store, me, rank, world_size)
                 if not conflict:
-                    outcome = _wait_for_all(store, _CAME, world_size, deadline, _draw_name)
+                    outcome = _wait_for_all(store, _CAME, world_size, deadline, _draw_name, where)
                     if not outcome.startswith(_ENDED):
-                        outcome = _wait_for_all(store, _CONFIRMED, world_size, deadline, begin_store)
+                        outcome = _wait_for_all(store, _CONFIRMED, world_size, deadline, begin_store, where)
                     if not outcome.startswith(_ENDED):
                         name = f"{run_id}.{outcome.decode()}"
                         if rank == 0:
@@ -88,17 +98,40 @@ def _join(store: Store, me: str, rank: int, world_size: int) -> str:
     return ""
 
 
-def _wait_for_all(store: Store, step: str, world_size: int, deadline: Deadline, new_name: Callable[[], str]) -> bytes:
+def _wait_for_all(
+    store: Store, step: str, world_size: int, deadline: Deadline, new_name: Callable[[], str], where: str
+) -> bytes:
     """Wait until all ranks have reached this step. Raises DeadlineExceeded.
 
     Returns the `new_name` of the last rank, or _ENDED and the name of the next attempt.
     """
-    if store.add(f"{step}/count", 1) == world_size:
+    number = store.add(f"{step}/count", 1)
+    if number == world_size:
         return store.compare_set(step, "", new_name())
-    try:
-        return store.get(step, deadline.remaining_s)
-    except DeadlineExceeded:
-        raise DeadlineExceeded(_who_is_missing(store, step, world_size)) from None
+    wait_s = FIRST_REPORT_S
+    while True:
+        with suppress(DeadlineExceeded):
+            return store.get(step, min(wait_s, deadline.remaining_s))
+        if deadline.has_passed:
+            raise DeadlineExceeded(f"timeout in {where}: timed out {_who_is_missing(store, step, world_size)}")
+        try:
+            logger.warning("%s: %s", where, _report(store, step, world_size, number))
+        except RaftKVError as error:
+            logger.warning("%s: waiting for the other ranks, and for the cluster: %s", where, error)
+        wait_s = REPORT_S
+
+
+def _report(store: Store, step: str, world_size: int, number: int) -> str:
+    """Who is missing, for the rank that came as `number`.
+
+    If each rank listed all ranks, the work would be quadratic. So numbers 1, 2, 4, 8 and so on do that for the others.
+    """
+    key = f"{step}/{_REPORT}"
+    if number.bit_count() > 1 and store.check([key]):
+        return store.get(key, MISSING_S).decode()
+    text = _who_is_missing(store, step, world_size)
+    store.set(key, text)
+    return text
 
 
 def _note_ranks(meeting: Store, store: Store, world_size: int) -> None:
@@ -111,8 +144,12 @@ def _note_ranks(meeting: Store, store: Store, world_size: int) -> None:
 def _who_is_missing(store: Store, step: str, world_size: int) -> str:
     if step == _CONFIRMED:
         count = store.add(f"{step}/count", 0)
-        return f"timed out: {count} of {world_size} ranks are ready, and the others stopped after they had come"
+        return f"waiting: {count} of {world_size} ranks are ready, and the others stopped after they had come"
     came = {int(key[5:]) for key in store.list_keys() if key.startswith(b"rank/")}
-    missing = [str(rank) for rank in range(world_size) if rank not in came]
-    more = f" and {len(missing) - 10} more" if len(missing) > 10 else ""
-    return f"timed out waiting for {len(missing)} of {world_size} ranks: {', '.join(missing[:10])}{more}"
+    missing = [rank for rank in range(world_size) if rank not in came]
+    return f"waiting for {len(missing)} of {world_size} ranks: {_some(missing)}; have come: {_some(sorted(came))}"
+
+
+def _some(ranks: list[int]) -> str:
+    more = f" and {len(ranks) - NAMES_MAX} more" if len(ranks) > NAMES_MAX else ""
+    return ", ".join(map(str, ranks[:NAMES_MAX])) + more

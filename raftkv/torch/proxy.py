@@ -2,8 +2,9 @@
 
 One listener serves one (run id, round). It belongs on the loopback interface of the workers' host, because the
 protocol has neither a login nor job names. The requests of a connection are executed in order; only a WAIT can be
-cancelled by the next request (CANCEL_WAIT). Writes have no answer in this protocol. So when a write fails, the
-connection is closed, and the client reports that at its next request.
+cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (patience.py). The
+protocol has no errors. So when a request fails for good, the connection is closed, and the log has the cause.
+Most writes have no answer, and their client takes them as done. They are executed even if it has gone meanwhile.
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So of all clients that wait
 for a queue, also through other proxies, one at a time is told that there is an item. Its turn ends with its next
@@ -18,11 +19,16 @@ import logging
 import socket
 import struct
 from collections import deque
-from typing import Any, Awaitable, Callable, Final
+from contextlib import suppress
+from typing import Any, Awaitable, Callable, Final, TypeVar
 
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.rendezvous.store import MANY_KEYS, AsyncStore
-from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
+from raftkv.client.recipes.rendezvous.store import FOR_EVER_S, MANY_KEYS, AsyncStore
+from raftkv.errors import LockLost, QueueEmpty, RaftKVError
+from raftkv.torch.patience import SLOW_S, Patience
+from raftkv.torch.url import explained
 
 logger = logging.getLogger(__name__)
 
@@ -33,18 +39,22 @@ KEYS_MAX: Final = 128 * 1024
 READ_BYTES: Final = 256 * 1024
 KEY_LISTS_MAX: Final = 8  # that are remembered: process groups can start at the same time
 KEY_LIST_BYTES_MAX: Final = 1024 * 1024
-FOR_EVER_S: Final = 1e6  # the client has the timeout, and cancels its wait
+BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # of a connection's requests that are not done; then it is not read
+REQUEST_BYTES: Final = 1024  # what a request counts there besides its own bytes
 CANCEL_S: Final = 1.0  # a cancelled wait leaves the queue's lock, which takes long without a majority of members
 TURN_S: Final = 5.0  # then others get their turn at a queue: this client waited, but does not pop
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
 (CANCEL_WAIT, PING, QUEUE_PUSH, QUEUE_POP, QUEUE_LEN, LIST_KEYS, BARRIER) = range(12, 19)
+_TLS_HANDSHAKE: Final = 22  # the first byte of a TLS client
 _READY: Final = b"\0"
 _NOT_READY: Final = b"\1"
 _CANCELED: Final = b"\1"
 _U64: Final = struct.Struct("<Q")
 _I64: Final = struct.Struct("<q")
 _U32: Final = struct.Struct("<I")
+
+T = TypeVar("T")
 
 
 class _ProtocolError(Exception):
@@ -85,6 +95,24 @@ class _KeyList:
         self.encoded = _encoded(keys)
         self.wait = _SharedCall()
         self.read = _SharedCall()
+        self.was_reported = False  # the log has the keys that were missing at a timeout
+
+
+class _Request:
+    """A request that was read. `call` executes it, and returns the answer if it has one."""
+
+    def __init__(self, call: Callable[[], Awaitable[bytes | None]], *, has_answer: bool, is_wait: bool) -> None:
+        self.call = call
+        self.has_answer = has_answer
+        self.is_wait = is_wait
+        self.size = REQUEST_BYTES
+        self.task: asyncio.Task[None] | None = None
+        self.is_cancelled = False
+
+    def cancel(self) -> None:
+        if self.task is not None and not self.is_cancelled:
+            self.task.cancel()
+        self.is_cancelled = True
 
 
 def _encoded(strings: list[bytes]) -> bytes:
@@ -94,11 +122,12 @@ def _encoded(strings: list[bytes]) -> bytes:
 class Proxy:
     """The listener: `async with Proxy(store, "127.0.0.1", 0) as proxy:`.
 
-    Port 0 chooses a free one; `port` is the one in use.
+    Port 0 chooses a free one; `port` is the one in use. Requests wait for the cluster without a timeout, and the log
+    says so after `slow_s` seconds.
     """
 
-    def __init__(self, store: AsyncStore, host: str = "127.0.0.1", port: int = 0) -> None:
-        self._store = store
+    def __init__(self, store: AsyncStore, host: str = "127.0.0.1", port: int = 0, *, slow_s: float = SLOW_S) -> None:
+        self._store = store._patient(Patience(slow_s))
         self._host = host
         self.port = port
         self._server: asyncio.Server | None = None
@@ -131,12 +160,8 @@ class Proxy:
         self._lines.add(task)
         try:
             await _ProxyConnection(self._store, self._key_lists, reader, writer).run()
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.CancelledError:
             pass
-        except _ProtocolError as error:
-            logger.warning("a connection is closed: %s", error)
-        except RaftKVError as error:
-            logger.warning("a connection is closed because its request failed: %s", error)
         finally:
             self._lines.discard(task)
             writer.transport.abort()
@@ -153,34 +178,109 @@ class _ProxyConnection:
         self._reader = reader
         self._buffer, self._at = b"", 0  # received bytes, and how many of them were read
         self._writer = writer
-        self._waiting: asyncio.Task[None] | None = None
+        self._received_bytes = 0
+        self._backlog: deque[_Request] = deque()  # the first one is being executed
+        self._backlog_bytes = 0
+        self._has_requests, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_ended = False  # no more requests come
+        self._waiting: tuple[_Request, _KeyList | None] | None = None  # the last wait
         self._turn: _Turn | None = None
 
     async def run(self) -> None:
-        """Execute requests until the connection ends. Raises the error that ended it."""
+        """Execute requests until the connection has ended and its writes are done, or until one fails."""
+        receiving = asyncio.get_running_loop().create_task(self._receive())
+        try:
+            while self._backlog or not self._has_ended:
+                if not self._backlog:
+                    self._has_requests.clear()
+                    await self._has_requests.wait()
+                    continue
+                await self._execute(self._backlog[0])
+                self._backlog_bytes -= self._backlog.popleft().size
+                self._has_room.set()
+        except RaftKVError as error:
+            _log_closed(f"its request failed: {explained(error)}")
+        finally:
+            receiving.cancel()
+            self._end_turn()
+
+    async def _execute(self, request: _Request) -> None:
+        async def answer() -> None:
+            if (data := await request.call()) is not None:
+                self._writer.write(data)
+                with suppress(ConnectionError):  # `_receive` notices it too
+                    await self._writer.drain()
+
+        if request.is_cancelled:
+            return
+        if request.is_wait:
+            self._end_turn()  # it may wait for the next turn
+        request.task = asyncio.get_running_loop().create_task(answer())
+        try:
+            await asyncio.wait([request.task])
+        finally:
+            request.cancel()
+        if not request.is_wait:
+            self._end_turn()
+        if not request.task.cancelled():
+            request.task.result()
+
+    async def _receive(self) -> None:
+        """Read requests into the backlog. So a cancellation and the end are noticed while the cluster is away."""
         try:
             while True:
+                while self._backlog_bytes > BACKLOG_BYTES_MAX:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+                began = self._position
                 operation = (await self._read(1))[0]
-                if self._waiting is not None and operation != CANCEL_WAIT:
-                    await self._waiting  # keep the order of requests
-                    self._waiting = None
+                if operation == _TLS_HANDSHAKE:
+                    raise _ProtocolError("the client speaks TLS, but the proxy does not: unset TORCH_TCPSTORE_TLS_*")
                 handler = _HANDLERS.get(operation)
                 if handler is None:
                     raise _ProtocolError(f"unknown operation {operation}")
-                turn, self._turn = self._turn, None
-                try:
-                    await handler(self)
-                finally:
-                    if turn is not None:
-                        turn.end()
-                await self._writer.drain()
+                await handler(self)
+                if self._backlog:
+                    self._backlog[-1].size += self._position - began
+                    self._backlog_bytes += self._position - began
+        except (asyncio.IncompleteReadError, OSError):
+            pass
+        except _ProtocolError as error:
+            _log_closed(str(error))
         finally:
-            if self._waiting is not None:
-                self._waiting.cancel()
-            if self._turn is not None:
-                self._turn.end()
+            self._writer.transport.abort()
+            for request in self._backlog:
+                if request.has_answer:
+                    request.cancel()
+            self._has_ended = True
+            self._has_requests.set()
+
+    def _add_request(
+        self, call: Callable[[], Awaitable[bytes | None]], *, has_answer: bool = True, is_wait: bool = False
+    ) -> _Request:
+        request = _Request(call, has_answer=has_answer, is_wait=is_wait)
+        self._backlog.append(request)
+        self._backlog_bytes += request.size
+        self._has_requests.set()
+        return request
+
+    def _answer(self, call: Callable[[], Awaitable[T]], encode: Callable[[T], bytes]) -> None:
+        async def encoded() -> bytes:
+            return encode(await call())
+
+        self._add_request(encoded)
+
+    def _end_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            turn.end()
 
     # Reading.
+
+    @property
+    def _position(self) -> int:
+        """How many bytes were read."""
+        return self._received_bytes - len(self._buffer) + self._at
 
     async def _read(self, size: int) -> bytes:
         """Read exactly `size` bytes."""
@@ -197,6 +297,7 @@ class _ProxyConnection:
             more = await self._reader.read(READ_BYTES)
             if not more:
                 raise asyncio.IncompleteReadError(b"", size)
+            self._received_bytes += len(more)
             self._buffer = self._buffer[self._at :] + more
             self._at = 0
 
@@ -209,7 +310,7 @@ class _ProxyConnection:
     async def _bytes(self, bytes_max: int) -> bytes:
         size = await self._u64()
         if size > bytes_max:
-            raise _ProtocolError(f"{size} bytes exceed the limit of {bytes_max}")
+            raise _ProtocolError(f"a key or value of {size} bytes exceeds the limit of {bytes_max}")
         return await self._read(size)
 
     async def _key(self) -> bytes:
@@ -258,59 +359,66 @@ class _ProxyConnection:
             at += 8 + size
         self._at = at
 
-    # Writing.
-
-    def _send_bytes(self, value: bytes) -> None:
-        self._writer.write(_U64.pack(len(value)) + value)
-
-    def _send_number(self, number: int) -> None:
-        self._writer.write(_I64.pack(number))
-
-    # Requests.
+    # Requests. Each method reads one, and adds it to the backlog.
 
     async def _validate(self) -> None:
         if _U32.unpack(await self._read(4))[0] != VALIDATION_MAGIC:
             raise _ProtocolError("the client does not speak TCPStore's protocol")
 
     async def _ping(self) -> None:
-        self._writer.write(await self._read(4))
+        nonce = await self._read(4)
+
+        async def echo() -> bytes:
+            return nonce
+
+        self._add_request(echo)
 
     async def _set(self) -> None:
         key, value = await self._key(), await self._value()
-        await self._store.set(key, value)
+        self._add_request(lambda: self._store.set(key, value), has_answer=False)
 
     async def _compare_set(self) -> None:
         key, expected, desired = await self._key(), await self._value(), await self._value()
-        self._send_bytes(await self._store.compare_set(key, expected, desired))
+        self._answer(lambda: self._store.compare_set(key, expected, desired), lambda value: _encoded([value]))
 
     async def _get(self) -> None:
-        self._send_bytes((await self._store._read([await self._key()]))[0])
+        key = await self._key()
+        self._answer(lambda: self._store._read([key]), _encoded)
 
     async def _add(self) -> None:
         key, amount = await self._key(), await self._i64()
-        self._send_number(await self._store.add(key, amount))
+        self._answer(lambda: self._store.add(key, amount), _I64.pack)
 
     async def _check(self) -> None:
-        self._writer.write(_READY if await self._store.check((await self._key_list()).keys) else _NOT_READY)
+        keys = (await self._key_list()).keys
+        self._answer(lambda: self._store.check(keys), lambda exist: _READY if exist else _NOT_READY)
 
     async def _wait(self) -> None:
         asked = await self._key_list()
         keys = asked.keys
 
-        async def wait() -> None:
+        async def wait() -> bytes:
+            # The client has the timeout, and cancels its wait.
             if len(keys) != 1:
                 await asked.wait.run(lambda: self._store.wait(keys, FOR_EVER_S))
             elif await self._store._wait_for_value_or_item(keys[0], FOR_EVER_S):
                 self._turn = await self._take_turn(keys[0])
-            self._writer.write(_READY)
+            return _READY
 
-        self._waiting = asyncio.get_running_loop().create_task(wait())
-        self._waiting.add_done_callback(self._on_waited)
+        self._waiting = self._add_request(wait, is_wait=True), asked
 
     async def _take_turn(self, key: bytes) -> "_Turn":
         """Wait until this client is the next one, and the queue has an item for it."""
-        lock = self._store._turn(key)
-        await lock.acquire()
+        while True:
+            lock = self._store._turn(key)
+            try:
+                await lock.acquire()
+                break
+            except RaftKVError as error:
+                # LockLost is about the lock's own lease. The wait below notices the end of the round.
+                if not (is_temporary(error) or isinstance(error, LockLost)):
+                    raise
+            await asyncio.sleep(PAUSE_S)
         turn = _Turn(lock)
         try:
             await self._store._wait_for_value_or_item(key, FOR_EVER_S)
@@ -320,26 +428,30 @@ class _ProxyConnection:
         turn.limit()
         return turn
 
-    def _on_waited(self, task: "asyncio.Task[None]") -> None:
-        if not task.cancelled() and task.exception() is not None:
-            self._writer.transport.abort()  # the protocol has no other way to report a failed wait
-
     async def _cancel_wait(self) -> None:
         waiting, self._waiting = self._waiting, None
-        if waiting is not None and not waiting.done():
-            waiting.cancel()
-            await asyncio.wait([waiting], timeout=CANCEL_S)
+        if waiting is not None:
+            request, asked = waiting
+            request.cancel()
+            if request.task is not None and not request.task.done():
+                await asyncio.wait([request.task], timeout=CANCEL_S)
+            self._end_turn()
+            # torch's error lists all keys of the wait, whether they exist or not.
+            if asked is not None and len(asked.keys) > 1 and not asked.was_reported:
+                asked.was_reported = True
+                logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(asked.keys)).message)
         self._writer.write(_CANCELED)
 
     async def _num_keys(self) -> None:
-        self._send_number(await self._store.num_keys())
+        self._answer(self._store.num_keys, _I64.pack)
 
     async def _delete_key(self) -> None:
-        self._send_number(int(await self._store.delete_key(await self._key())))
+        key = await self._key()
+        self._answer(lambda: self._store.delete_key(key), _I64.pack)
 
     async def _append(self) -> None:
         key, value = await self._key(), await self._value()
-        await self._store.append(key, value)
+        self._add_request(lambda: self._store.append(key, value), has_answer=False)
 
     async def _multi_get(self) -> None:
         asked = await self._key_list()
@@ -347,45 +459,52 @@ class _ProxyConnection:
         async def read() -> bytes:
             return _encoded(await self._store._read(asked.keys))
 
-        self._writer.write(await asked.read.run(read))
+        self._add_request(lambda: asked.read.run(read))
 
     async def _multi_set(self) -> None:
         pairs = [(await self._key(), await self._value()) for _ in range(await self._key_count())]
-        await self._store.multi_set([key for key, _ in pairs], [value for _, value in pairs])
+        keys, values = [key for key, _ in pairs], [value for _, value in pairs]
+        self._add_request(lambda: self._store.multi_set(keys, values), has_answer=False)
 
     async def _queue_push(self) -> None:
         key, value = await self._key(), await self._value()
-        await self._store.queue_push(key, value)
+        self._add_request(lambda: self._store.queue_push(key, value), has_answer=False)
 
     async def _queue_pop(self) -> None:
         key = await self._key()
-        try:
-            value = await self._store.queue_pop(key, block=False)
-        except QueueEmpty:
-            self._send_number(0)
-        else:
-            self._send_number(1)
-            self._send_bytes(value)
+
+        async def pop() -> bytes:
+            try:
+                return _I64.pack(1) + _encoded([await self._store.queue_pop(key, block=False)])
+            except QueueEmpty:
+                return _I64.pack(0)
+
+        self._add_request(pop)
 
     async def _queue_len(self) -> None:
-        self._send_number(await self._store.queue_len(await self._key()))
+        key = await self._key()
+        self._answer(lambda: self._store.queue_len(key), _I64.pack)
 
     async def _list_keys(self) -> None:
-        keys = await self._store.list_keys()
-        self._writer.write(_I64.pack(len(keys)) + _encoded(keys))
+        self._answer(self._store.list_keys, lambda keys: _I64.pack(len(keys)) + _encoded(keys))
 
     async def _barrier(self) -> None:
         key, world_size = await self._key(), await self._i64()
 
-        async def wait() -> None:
-            try:
-                await self._store.barrier(key, world_size, FOR_EVER_S)
-            except DeadlineExceeded:
-                return
-            self._writer.write(_READY)
+        async def arrive() -> None:
+            await self._store._arrive(key, world_size)
 
-        self._waiting = asyncio.get_running_loop().create_task(wait())
-        self._waiting.add_done_callback(self._on_waited)
+        async def wait() -> bytes:
+            await self._store._wait_until_open(key, Deadline(None))
+            return _READY
+
+        # Two requests, because a cancellation must not come between the last arrival and the opening.
+        self._add_request(arrive, has_answer=False)
+        self._waiting = self._add_request(wait, is_wait=True), None
+
+
+def _log_closed(cause: str) -> None:
+    logger.warning("a connection is closed, and torch opens no other, so this rank has lost its store: %s", cause)
 
 
 class _Turn:

@@ -3,7 +3,7 @@
 torch's C++ code reaches the object through a PrefixStore. It calls only the methods that torch dispatches to Python,
 some of them in camelCase, also from C++ threads. The blocking client serves any number of threads and releases the
 interpreter lock while it waits. torch drops the Python half of a store that only C++ references (pytorch#106633), so
-this module references every store until it is closed.
+this module references every store until it is closed, and a store references its clones.
 """
 
 import os
@@ -15,7 +15,7 @@ import torch.distributed as dist
 from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, LockLost, QueueEmpty, RaftKVError
-from raftkv.torch.url import CALL_TIMEOUT_S
+from raftkv.torch.url import CALL_TIMEOUT_S, explained
 
 T = TypeVar("T")
 
@@ -51,6 +51,7 @@ class RaftKVStore(dist.Store):
             assert self._client is not None, "no store is given"
             store = self._client.rendezvous(run_id, round_, ttl=ttl)
         self._opened = store
+        self._clones: list[RaftKVStore] = []
         _open_stores.add(self)
         # Then gloo reads the addresses of all ranks in one request, not in two for each rank. Workers of torchrun
         # inherit it.
@@ -89,7 +90,7 @@ class RaftKVStore(dist.Store):
 
     def clone(self) -> "RaftKVStore":
         """Another object for the same store, on the same connections and with the same timeout."""
-        copy = RaftKVStore("", "", store=translated(lambda: self._store.clone()))
+        copy = _Clone(self)
         copy.set_timeout(self.timeout)
         return copy
 
@@ -135,6 +136,7 @@ class RaftKVStore(dist.Store):
     def close(self) -> None:
         """Stop keeping the round alive and close the connections. Only the original store does that, not its clones."""
         _open_stores.discard(self)
+        self._clones.clear()
         if self._client is not None:
             translated(self._opened.close)
             self._client.close()
@@ -142,6 +144,24 @@ class RaftKVStore(dist.Store):
     def _seconds(self) -> float:
         seconds: float = self.timeout.total_seconds()
         return seconds
+
+
+class _Clone(RaftKVStore):
+    """It has only a timeout of its own, and is referenced for as long as the original is open."""
+
+    def __init__(self, original: RaftKVStore) -> None:
+        dist.Store.__init__(self)
+        self._original = original
+        self._clones = original._clones
+        self._clones.append(self)
+
+    @property
+    def _store(self) -> Store:
+        return self._original._store
+
+    def close(self) -> None:
+        if self in self._clones:
+            self._clones.remove(self)
 
 
 class AgentStore(RaftKVStore):
@@ -168,7 +188,7 @@ def translated(call: Callable[[], T]) -> T:
     except DeadlineExceeded as error:
         raise dist.DistStoreError(error.message) from error
     except RaftKVError as error:
-        raise dist.DistNetworkError(f"{error.code}: {error.message}") from error
+        raise dist.DistNetworkError(explained(error)) from error
 
 
 __all__ = ["AgentStore", "RaftKVStore"]

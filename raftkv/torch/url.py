@@ -7,9 +7,10 @@ module does not need torch.
 from typing import Any, Final, Mapping, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from raftkv.client.recipes.rendezvous.round import REASON
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, LockLost, RaftKVError
 
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"
@@ -102,6 +103,17 @@ def client_arguments(query: Mapping[str, str], user: str, password: str, url: st
     elif files:
         raise ConfigError(f"{url}: tls={query['tls']} contradicts {', '.join(files)}: leave out one of them")
     return found
+
+
+def explained(error: RaftKVError) -> str:
+    """The text of a store's error for the user of a job. If its round has expired, it names the option against that."""
+    text = f"{error.code}: {error.message}"
+    if isinstance(error, LockLost) and REASON not in error.details:
+        text += (
+            ". A round's keys are deleted when none of its participants reaches the cluster for `ttl` seconds. Start "
+            "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive"
+        )
+    return text
 
 
 def read_flag(name: str, text: str, where: str) -> bool:

@@ -79,7 +79,7 @@ class Store(Remade, BlockingHold):
         return run(self._async.multi_get(keys, timeout))
 
     def multi_set(self, keys: Sequence[Bytes], values: Sequence[Bytes]) -> None:
-        """Write several values: up to 64 in one transaction, more in several. Raises InvalidRequest."""
+        """Write several values: up to 64 and 1 MiB in one transaction, more in several. Raises InvalidRequest."""
         run(self._async.multi_set(keys, values))
 
     def delete_key(self, key: Bytes) -> bool:

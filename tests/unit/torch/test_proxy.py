@@ -32,6 +32,9 @@ class DictStore:
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
 
+    def _patient(self, repeater: Any) -> "DictStore":
+        return self
+
     async def set(self, key: bytes, value: bytes) -> None:
         self.values[key] = value
 
@@ -47,8 +50,11 @@ class DictStore:
     async def list_keys(self) -> list[bytes]:
         return list(self.values)
 
-    async def barrier(self, key: bytes, world_size: int, timeout: float) -> None:
+    async def _arrive(self, key: bytes, world_size: int) -> None:
         assert world_size == 1
+
+    async def _wait_until_open(self, key: bytes, deadline: Any) -> bool:
+        return True
 
 
 def text(value: bytes) -> bytes:

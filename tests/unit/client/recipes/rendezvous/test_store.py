@@ -21,11 +21,11 @@ class FailingClient:
         self._error = error
         self._good = good
 
-    async def increment(self, name: bytes, amount: int = 1, *, lease: int = 0) -> int:
+    async def increment(self, name: bytes, amount: int = 1, **options: Any) -> int:
         await self.commit()
         return amount
 
-    async def append(self, name: bytes, tail: bytes, *, lease: int = 0) -> int:
+    async def append(self, name: bytes, tail: bytes, **options: Any) -> int:
         await self.commit()
         return len(tail)
 
@@ -44,7 +44,7 @@ class FailingClient:
     def then(self, *operations: Any) -> "FailingClient":
         return self
 
-    async def commit(self) -> None:
+    async def commit(self, timeout: float | None = None) -> None:
         if not self._good:
             raise self._error
         self._good -= 1

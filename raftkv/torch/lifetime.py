@@ -1,0 +1,44 @@
+"""Finds out when torch has finished with the store of an init method.
+
+The program never gets that store, so it cannot close it, and torch tells a store in Python nothing when a process group
+is destroyed or RPC is shut down.
+"""
+
+import sys
+import threading
+import time
+import weakref
+from typing import Callable, Final
+
+import torch.distributed as dist
+
+RPC_POLL_S: Final = 0.5
+
+
+def release_after_process_group(store: dist.Store, release: Callable[[], None]) -> None:
+    """Call `release` when the default process group on this store is destroyed, or now if there is none."""
+    wrapper = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
+    if getattr(wrapper, "_underlying_non_prefix_store", None) is not store:
+        release()
+        return
+    # torch references this object until the group is destroyed, and a program that goes on with the store does too.
+    weakref.finalize(wrapper, _in_background, release).atexit = False
+
+
+def release_after_rpc(release: Callable[[], None]) -> None:
+    """Call `release` when the RPC agent that has just started is shut down, or now if there is none."""
+    rpc = sys.modules["torch.distributed.rpc"]
+    number = rpc._init_counter  # of the calls of init_rpc
+
+    def wait() -> None:
+        # No object of Python ends with the agent.
+        while rpc._is_current_rpc_agent_set() and rpc._init_counter == number:
+            time.sleep(RPC_POLL_S)
+        release()
+
+    _in_background(wait)
+
+
+def _in_background(call: Callable[[], None]) -> None:
+    """The garbage collector can run a finalizer in any thread, also in one of the client that `call` closes."""
+    threading.Thread(target=call, name="raftkv-store-release", daemon=True).start()
