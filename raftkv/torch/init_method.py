@@ -41,14 +41,14 @@ def rendezvous(
     if not 0 <= rank < world_size:
         raise ConfigError(f"{without_login(url)}: rank {rank} is not below the world size, {world_size}")
     store = _MeetingStore(target, rank, world_size, timeout)
-    caller = sys._getframe(1).f_code.co_name  # any other caller has the store, and can close it
+    caller = sys._getframe(1).f_code.co_name  # any other caller than these two has the store, and can close it
+    if caller == "init_rpc":
+        release_after_rpc(sys._getframe(1), store.release)
     try:
         yield store, rank, world_size
     except GeneratorExit:  # the caller has returned or failed
-        if caller == "init_process_group":
+        if caller == "init_process_group" and not sys.is_finalizing():
             release_after_process_group(store, store.release)
-        elif caller == "init_rpc":
-            release_after_rpc(store.release)
         raise
     raise RuntimeError("one call makes one rendezvous: call init_process_group again to meet again")
 

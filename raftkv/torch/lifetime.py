@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import weakref
+from types import FrameType
 from typing import Callable, Final
 
 import torch.distributed as dist
@@ -25,18 +26,25 @@ def release_after_process_group(store: dist.Store, release: Callable[[], None]) 
     weakref.finalize(wrapper, _in_background, release).atexit = False
 
 
-def release_after_rpc(release: Callable[[], None]) -> None:
-    """Call `release` when the RPC agent that has just started is shut down, or now if there is none."""
-    rpc = sys.modules["torch.distributed.rpc"]
-    number = rpc._init_counter  # of the calls of init_rpc
+def release_after_rpc(init_rpc: FrameType, release: Callable[[], None]) -> None:
+    """Call `release` when this call of init_rpc, which is under way, has failed or its agent is shut down."""
+    rpc, thread = sys.modules["torch.distributed.rpc"], threading.get_ident()
+    number = rpc._init_counter + 1  # this call is about to count itself
 
     def wait() -> None:
         # No object of Python ends with the agent.
-        while rpc._is_current_rpc_agent_set() and rpc._init_counter == number:
+        while _is_running(init_rpc, thread) or (rpc._is_current_rpc_agent_set() and rpc._init_counter == number):
             time.sleep(RPC_POLL_S)
         release()
 
     _in_background(wait)
+
+
+def _is_running(call: FrameType, thread: int) -> bool:
+    frame = sys._current_frames().get(thread)
+    while frame is not None and frame is not call:
+        frame = frame.f_back
+    return frame is call
 
 
 def _in_background(call: Callable[[], None]) -> None:

@@ -7,7 +7,7 @@ module does not need torch.
 from typing import Any, Final, Mapping, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from raftkv.client.recipes.rendezvous.round import REASON
+from raftkv.client.recipes.rendezvous.round import round_ended
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, LockLost, RaftKVError
@@ -108,7 +108,7 @@ def client_arguments(query: Mapping[str, str], user: str, password: str, url: st
 def explained(error: RaftKVError) -> str:
     """The text of a store's error for the user of a job. If its round has expired, it names the option against that."""
     text = f"{error.code}: {error.message}"
-    if isinstance(error, LockLost) and REASON not in error.details:
+    if isinstance(error, LockLost) and error.message == round_ended().message:
         text += (
             ". A round's keys are deleted when none of its participants reaches the cluster for `ttl` seconds. Start "
             "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive"

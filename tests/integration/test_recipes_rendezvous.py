@@ -3,6 +3,7 @@ that die in the middle.
 """
 
 import asyncio
+import re
 import threading
 from typing import Any, Callable
 
@@ -10,8 +11,11 @@ import pytest
 
 import raftkv
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.recipes.base.adapter import run
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
+from raftkv.torch.proxy import Proxy
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.unit.torch.test_proxy_outages import WRITES
 
 from .harness.faults import kill_and_pause_leaders
 
@@ -61,7 +65,7 @@ def test_many_values_come_in_the_order_of_their_keys_once_all_exist(store, last)
     keys = [*map(str, range(40, 0, -1)), "7", last]
     store = store.prefixed("group")
     store.multi_set(keys[:-1], keys[:-1])
-    with pytest.raises(DeadlineExceeded, match="b'40' and 41 other keys"):
+    with pytest.raises(DeadlineExceeded, match=re.escape(f"waiting for {last.encode()!r} (of 42 keys)")):
         store.multi_get(keys, timeout=0.2)
     store.set(last, last)
     assert store.multi_get(keys) == [key.encode() for key in keys]
@@ -320,3 +324,49 @@ async def test_three_hundred_ranks_meet_while_leaders_die(cluster):
     assert await opened[0].rendezvous("big").num_keys() == ranks + 1
     for kv in opened:
         await kv.close()
+
+
+@pytest.mark.long
+def test_as_many_keys_as_a_large_job_has(store):
+    keys = [f"default_pg/0//cpu//0/rank/{number}" for number in range(8_192)]
+    values = [key.encode() * 8 for key in keys]
+    store.multi_set(keys, values)
+    store.wait(keys)
+    assert store.check(keys)
+    assert store.multi_get(keys) == values
+    assert run(store._async._read(keys)) == values, "as the proxy reads them"
+
+
+@pytest.mark.long
+def test_values_that_do_not_fit_into_one_request(store):
+    keys = [str(number) for number in range(64)]
+    values = [key.encode() * 50_000 for key in keys]
+    store.multi_set(keys, values)
+    assert store.multi_get(keys) == values
+    assert run(store._async._read(keys)) == values, "as the proxy reads them"
+
+
+@pytest.mark.long
+async def test_the_proxy_does_each_write_once_although_the_answers_stay_away(healthy, request, caplog):
+    """Stopped members have the attempts in their sockets, and get all of them when they go on."""
+    async with (
+        raftkv.connect(healthy.endpoints, timeout=1) as kv,
+        kv.rendezvous(request.node.name) as store,
+        Proxy(store, slow_s=3) as proxy,
+        asyncio.timeout(TIMEOUT_S),
+    ):
+        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+        for place, (sent, answer) in enumerate(WRITES):
+            if is_stopped := place in (0, 2, 4):
+                caplog.clear()
+                for node in healthy.nodes:
+                    node.pause()
+            try:
+                writer.write(sent)
+                while is_stopped and "waits for the cluster" not in caplog.text:
+                    await asyncio.sleep(0.05)
+            finally:
+                for node in healthy.nodes if is_stopped else ():
+                    node.resume()
+            assert await reader.readexactly(len(answer)) == answer
+        writer.close()

@@ -1,11 +1,13 @@
 """Ranks that start again on the same URL meet each other, and never the addresses of an earlier run."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import raftkv
 from raftkv.errors import DeadlineExceeded, InvalidRequest
+from raftkv.torch import meeting
 from raftkv.torch.meeting import meet
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -49,7 +51,7 @@ def test_each_run_has_keys_of_its_own(start):
 
 def test_a_run_after_one_that_never_became_complete(start, came):
     """Rank 0 stopped while it waited. Rank 1 cannot know that until rank 0 starts again."""
-    with pytest.raises(DeadlineExceeded, match="waiting for 2 of 3 ranks: 1, 2"):
+    with pytest.raises(DeadlineExceeded, match=r"timeout.*waiting for 2 of 3 ranks: 1, 2"):
         start(0, timeout_s=0.5).result()
     others = [start(1), start(2)]
     came(3)
@@ -78,3 +80,22 @@ def test_two_jobs_at_once_are_told(start, came, size, message):
     with pytest.raises(InvalidRequest, match=message):
         first.result(TIMEOUT_S)
     assert len(names(second, *(start(rank, size) for rank in range(1, size)))) == 1
+
+
+def test_waiting_ranks_log_who_is_missing_and_few_of_them_list_the_ranks(start, monkeypatch, caplog):
+    listers, who_is_missing = set(), meeting._who_is_missing
+
+    def counted(*arguments):
+        listers.add(threading.get_ident())
+        return who_is_missing(*arguments)
+
+    monkeypatch.setattr(meeting, "_who_is_missing", counted)
+    monkeypatch.setattr(meeting, "FIRST_REPORT_S", 0.1)
+    monkeypatch.setattr(meeting, "REPORT_S", 0.1)
+    ranks = [start(0, 15)]
+    alone = "round 0: waiting for 14 of 15 ranks: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10 and 4 more; have come: 0"
+    wait_until(lambda: alone in caplog.text, "the first line")
+    ranks += [start(rank, 15) for rank in range(1, 7)]
+    wait_until(lambda: len({one.thread for one in caplog.records if "8 of 15" in one.getMessage()}) == 7, "all lines")
+    assert len(listers) == 3
+    assert len(names(*ranks, *(start(rank, 15) for rank in range(7, 15)))) == 1

@@ -167,6 +167,11 @@ def test_a_program_that_just_ends(shared_cluster, start):
     assert said == "ends\n"
 
 
+def test_groups_and_agents_that_have_ended_leave_nothing(shared_cluster, start):
+    said = finish(start(*script("trials.py", shared_cluster.endpoints, "trials"), TP_SOCKET_IFNAME="lo"))
+    assert "the round has ended: its process group was destroyed" in said
+
+
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_workers_of_a_data_loader_use_the_store(shared_cluster, start, method):
     assert finish(start(*script("loader.py", shared_cluster.endpoints, f"loader-{method}", method))).endswith(

@@ -66,7 +66,7 @@ VERB = Verb(
         Option("--round", "number of the job's restart (default 0)", "NUMBER", convert=integer_at_least(0)),
         Option(
             "--ttl",
-            "time until the job's keys are deleted after its last proxy has stopped (default 30)",
+            "time until the job's keys are deleted when none of its proxies runs and reaches the cluster (default 30)",
             "SECONDS",
             convert=positive_seconds,
         ),

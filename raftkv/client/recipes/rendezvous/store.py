@@ -470,7 +470,7 @@ class AsyncStore(Remade):
             reads = [Range(name, count_only=True) for key in part for name in (self._key(key), self._bounds_key(key))]
             if deadline is not None and deadline.has_passed:
                 raise DeadlineExceeded
-            done = await self._kv.txn().then(*reads).commit(timeout=deadline and deadline.remaining_s)
+            done = await self._kv.txn().then(*reads).commit(timeout=None if deadline is None else deadline.remaining_s)
             counts = [found.count for found in ranges_of(done)]
             absent += [key for place, key in enumerate(part) if not (counts[2 * place] or counts[2 * place + 1])]
             if len(absent) >= enough:

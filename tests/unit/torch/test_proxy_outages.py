@@ -1,0 +1,196 @@
+"""A rank's connection to the proxy outlives outages, in virtual time. tests/integration has the lost answers."""
+
+import asyncio
+import struct
+from collections import deque
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.errors import DeadlineExceeded
+from raftkv.torch import proxy
+from raftkv.torch.patience import Patience
+from tests.unit.client.recipes.faults import Fault, at_each_request
+from tests.unit.torch.test_proxy import counted, text
+
+NO_FAULT = Fault("none")
+
+
+def request(operation, *parts):
+    return bytes((operation,)) + b"".join(struct.pack("<q", one) if type(one) is int else text(one) for one in parts)
+
+
+def number(value):
+    return struct.pack("<q", value)
+
+
+def wait_for(*keys):
+    return bytes((proxy.WAIT,)) + counted(keys)
+
+
+WRITES = [
+    (request(proxy.ADD, b"n", 5), number(5)),
+    (request(proxy.APPEND, b"a", b"x"), b""),
+    (request(proxy.COMPARE_SET, b"a", b"x", b"y"), text(b"y")),
+    (request(proxy.QUEUE_PUSH, b"q", b"1") + request(proxy.QUEUE_PUSH, b"q", b"2"), b""),
+    (request(proxy.QUEUE_POP, b"q"), number(1) + text(b"1")),
+    (request(proxy.QUEUE_LEN, b"q"), number(1)),
+    (request(proxy.BARRIER, b"b", 1), b"\0"),
+    (wait_for(b"n", b"a"), b"\0"),
+    (request(proxy.GET, b"n"), text(b"5")),
+]
+"""Requests with their answers. Some answer differs if a write is lost or done twice."""
+
+
+class Rank:
+    """One connection, without a socket."""
+
+    def __init__(self, store):
+        self.requests, self.answers = asyncio.StreamReader(), asyncio.StreamReader()
+        self.is_closed = False
+        transport = SimpleNamespace(abort=lambda: setattr(self, "is_closed", True))
+        writer = SimpleNamespace(write=self.answers.feed_data, drain=lambda: asyncio.sleep(0), transport=transport)
+        connection = proxy._ProxyConnection(store._patient(Patience()), deque(), self.requests, writer)
+        self.served = asyncio.create_task(connection.run())
+
+    async def expect(self, sent, answer):
+        self.requests.feed_data(sent)
+        assert await self.answers.readexactly(len(answer)) == answer
+
+    async def leave(self):
+        self.requests.feed_eof()
+        await self.served
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Fault("request lost", 3),
+        Fault("request lost", 140),
+        Fault("quota", 45),
+        *(pytest.param(Fault("cluster away", seconds), marks=pytest.mark.long) for seconds in (8, 20, 45, 140)),
+    ],
+    ids=str,
+)
+def test_each_write_is_done_once_wherever_an_outage_begins(monkeypatch, caplog, fault):
+    async def scenario(world):
+        caplog.clear()
+        rank = Rank(world.victim.rendezvous("job", ttl=600))
+        for sent, answer in WRITES:
+            await rank.expect(sent, answer)
+        await rank.leave()
+        lines = [line.split()[3] for line in caplog.messages if line.startswith("the ranks' store")]
+        assert lines in ([], ["waits", "goes"])
+        logged.extend(lines)
+
+    logged = []
+    assert at_each_request(monkeypatch, fault, scenario) > 10
+    assert logged
+
+
+def once(monkeypatch, scenario):
+    """Run a scenario that makes its own faults."""
+
+    async def run(world):
+        await world.settle()
+        await scenario(world)
+
+    at_each_request(monkeypatch, NO_FAULT, run)
+
+
+def test_a_wait_behind_a_stuck_write_is_cancelled_and_the_write_outlives_its_rank(monkeypatch):
+    async def scenario(world):
+        async with world.connect().rendezvous("job") as other, world.victim.rendezvous("job") as store:
+            rank = Rank(store)
+            world.cluster.disconnect(world.victim)
+            rank.requests.feed_data(request(proxy.APPEND, b"a", b"x") + wait_for(b"never"))
+            await asyncio.sleep(45)
+            await rank.expect(bytes((proxy.CANCEL_WAIT,)), b"\1")
+            rank.requests.feed_data(request(proxy.ADD, b"unanswered", 1))
+            rank.requests.feed_eof()
+            await asyncio.sleep(45)
+            world.cluster.reconnect(world.victim)
+            await rank.served
+            assert (await other.list_keys(), await other.get("a")) == ([b"a"], b"x")
+
+    once(monkeypatch, scenario)
+
+
+@pytest.mark.parametrize("is_queue", [False, True])
+def test_a_wait_outlives_the_ttl_while_others_keep_the_round(monkeypatch, is_queue):
+    async def scenario(world):
+        async with world.connect().rendezvous("job") as other, world.victim.rendezvous("job") as store:
+            rank = Rank(store)
+            rank.requests.feed_data(wait_for(b"late"))
+            await asyncio.sleep(1)
+            world.cluster.disconnect(world.victim)
+            await asyncio.sleep(140)
+            await (other.queue_push if is_queue else other.set)("late", "")
+            world.cluster.reconnect(world.victim)
+            await rank.expect(b"", b"\0")
+            await rank.leave()
+
+    once(monkeypatch, scenario)
+
+
+def test_an_expired_round_is_not_started_again_and_the_log_names_the_option(monkeypatch, caplog):
+    async def scenario(world):
+        rank = Rank(world.victim.rendezvous("job"))
+        await rank.expect(request(proxy.ADD, b"n", 1), number(1))
+        world.cluster.disconnect(world.victim)
+        await asyncio.sleep(45)
+        world.cluster.reconnect(world.victim)
+        rank.requests.feed_data(request(proxy.ADD, b"n", 1))
+        await rank.served
+
+    once(monkeypatch, scenario)
+    assert "its lease has expired" in caplog.text
+    assert "--ttl" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("sent", "cause"),
+    [(b"\x16\x03\x01", "TORCH_TCPSTORE_TLS_"), (request(proxy.SET, b"k", bytes(3 << 20)), "too_large")],
+    ids=["tls", "large"],
+)
+def test_the_log_says_why_a_rank_has_lost_its_store(monkeypatch, caplog, sent, cause):
+    async def scenario(world):
+        rank = Rank(world.victim.rendezvous("job"))
+        rank.requests.feed_data(sent)
+        await rank.served
+
+    once(monkeypatch, scenario)
+    assert "this rank has lost its store" in caplog.text
+    assert cause in caplog.text
+
+
+def test_a_timeout_names_the_missing_keys(monkeypatch, caplog):
+    async def scenario(world):
+        store, keys = world.victim.rendezvous("job"), [b"%d" % place for place in range(100)]
+        await store.multi_set(keys[:40] + keys[41:99], [""] * 98)
+        for call in (store.wait, store.multi_get):
+            with pytest.raises(DeadlineExceeded, match=r"^timeout.* for b'40', b'99' \(of 100 keys\)"):
+                await call(keys, 1)
+        with pytest.raises(DeadlineExceeded, match=r"b'x9' and more \(of 100 keys\)"):
+            await store.wait([b"x" + key for key in keys], 1)
+        rank = Rank(store)
+        await rank.expect(wait_for(*keys) + bytes((proxy.CANCEL_WAIT,)), b"\1")
+        await rank.leave()
+
+    once(monkeypatch, scenario)
+    assert "for b'40', b'99' (of 100 keys)" in caplog.text
+
+
+def test_the_requests_for_many_waiters_grow_linearly(monkeypatch):
+    async def scenario(world):
+        for count in (16, 128):
+            store, before = world.victim.rendezvous(f"job-{count}"), world.requests
+            ranks, keys = [Rank(store) for _ in range(count)], [b"%d" % place for place in range(count)]
+            waits = asyncio.gather(*(rank.expect(wait_for(key), b"\0") for rank, key in zip(ranks, keys, strict=True)))
+            for key in keys:
+                await store.set(key, "")
+            await waits
+            assert world.requests - before <= 2 * count + 10
+            await asyncio.gather(*(rank.leave() for rank in ranks))
+
+    once(monkeypatch, scenario)
