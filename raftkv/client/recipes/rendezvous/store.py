@@ -424,7 +424,7 @@ class AsyncStore(Remade):
             if self._round.entered is not None and (current := await self._resumed(deadline)) is None:
                 return None
             lease = None if current is None else current.lease
-            if lease is not None and lease is lost:
+            if lost is not None and lease in (lost, None):  # None: the store was closed meanwhile
                 raise await self._round.ended()
             try:
                 found = await repeat_wait(wait, deadline, lease)
