@@ -1,7 +1,7 @@
 """The gRPC side of a lighthouse: calls of torchft's LighthouseService, with one message each, on plain HTTP/2.
 
 The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. Its client has the timeout, and
-resets it.
+resets it, unless the lighthouse has failed it just before.
 """
 
 import asyncio
@@ -35,9 +35,11 @@ CALLS_MAX: Final = 1_000  # open at once on one connection; a manager has two
 class LighthouseCall:
     """A call with its request. It is answered once; later answers are dropped."""
 
-    def __init__(self, client: "ClientConnection", stream: Stream, path: str) -> None:
+    def __init__(self, client: "ClientConnection", stream: Stream, head: RequestHead) -> None:
         self.client = client
-        self.path = path
+        self.path = head.path
+        self.timeout_s = head.timeout_ms / 1000
+        """After this time its client gives up; 0: never."""
         self.request = b""
         self.reader = MessageReader(MESSAGE_BYTES_MAX)
         self._stream = stream
@@ -108,7 +110,7 @@ class ClientConnection(asyncio.Protocol):
         elif head.path not in (HEARTBEAT, QUORUM):
             self.http2.end(stream, trailers_only(unknown_method(head.path, frozenset([SERVICE]))))
         else:
-            stream.context = LighthouseCall(self, stream, head.path)
+            stream.context = LighthouseCall(self, stream, head)
             if stream.end_stream_received:
                 self.on_data(stream, b"")
 

@@ -77,7 +77,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job workers": (KEYS, "--queue a/jobs"),
     "job drain": (KEYS, "machine --queue a/jobs"),
     "job reinstate": (KEYS, "machine --queue a/jobs"),
-    "rendezvous list": (THE_ROLE_ROOT, ""),
+    "rendezvous list": (USER, ""),
     "rendezvous show": (THE_ROLE_ROOT, "run"),
     "rendezvous close": (THE_ROLE_ROOT, "run"),
     "status": (USER, ""),

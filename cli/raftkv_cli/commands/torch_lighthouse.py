@@ -32,7 +32,9 @@ def run(call: Call) -> int:
         code = exit_codes.OK
         if call.rest:
             environment = {"TORCHFT_LIGHTHOUSE": lighthouse.address()}
-            code = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call)).code
+            code, stopped_by = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call))
+            # A command that exits with 0 after a signal was interrupted, and other hosts may continue its job.
+            lighthouse.shutdown(succeeded=code == exit_codes.OK and not stopped_by)
         else:
             print(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}", flush=True)
             try:
@@ -72,7 +74,7 @@ VERB = Verb(
     options=(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID"),
         *NUMBERS,
-        grace_option("the job is closed"),
+        grace_option("the job has ended"),
         LEFTOVERS,
     ),
     description=(

@@ -33,14 +33,16 @@ async def find_prefixes(kv: ClientOperations, table: bytes) -> list[bytes]:
         if not kv._user_name:
             raise
     found: set[bytes] = set()
-    for start, end in await _readable_ranges(kv):
-        found |= await _search(kv, table, start, end)
+    for start, end in await readable_ranges(kv):
+        if end:
+            found |= await _search(kv, table, start, end)
     return sorted(found)
 
 
-async def _readable_ranges(kv: ClientOperations) -> Sequence[tuple[bytes, bytes]]:
+async def readable_ranges(kv: ClientOperations) -> Sequence[tuple[bytes, bytes]]:
+    """What the roles of the user permit to read, sorted. A single key has an empty end."""
     permissions = [each for role in await kv.user_get(kv._user_name) for each in await kv.role_get(role)]
-    return sorted({(each.key, each.range_end) for each in permissions if each.range_end and each.kind != "write"})
+    return sorted({(each.key, each.range_end) for each in permissions if each.kind != "write"})
 
 
 async def _search(kv: ClientOperations, table: bytes, start: bytes, end: bytes) -> set[bytes]:

@@ -6,26 +6,31 @@ off meanwhile could not tell the two incarnations apart by their lease. So the f
 creates the key `life` on the lease, and every write is guarded by that key's create revision: a participant of an
 earlier incarnation gets an error, and changes nothing in the later one.
 
-`close_round` ends an incarnation from outside. Its participants find the reason in `rdzv-closed/RUN/ROUND`.
+`close_round` ends an incarnation from outside. Its participants find the reason in `rdzv/RUN/closed/ROUND/TOKEN`,
+which the rights of the run cover. Version 0.3.2 and older use only `rdzv-closed/RUN/ROUND`, so that key is written and
+read too, if the user may.
 """
 
 import os
+from contextlib import suppress
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.process.pickling import Remade
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations, LeaseHandle
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import check_seconds
-from raftkv.client.sansio.txn import Get, Put, missing
+from raftkv.client.sansio.txn import Compare, CreateRevision, Get, Operation, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError
 
 PREFIX: Final = b"rdzv/"
 CLOSED_PREFIX: Final = b"rdzv-closed/"
 RANKS: Final = b"ranks"  # the key below a round's prefix that names the participants, if they have ranks
 RANKS_BYTES_MAX: Final = 512 * 1024
-CLOSED_TTL_S: Final = 600.0  # participants notice the end of a round within its own ttl
+CLOSED_TTL_S: Final = 600.0  # of the key below CLOSED_PREFIX
+RECORD_TTL_S: Final = 86_400.0  # a participant that was cut off for up to a day learns what has happened
 REASON_TIMEOUT_S: Final = 2.0
 REASON: Final = "reason"  # in the details of LockLost, if somebody has closed the round
 
@@ -88,15 +93,33 @@ class Round(Remade):
 
     async def ended(self, *, may_have_happened: bool = False) -> LockLost:
         """The error for a participant whose incarnation has ended. It contains the reason if somebody has closed it."""
-        current, why = self.entered, ""
         try:
-            closed = await self.kv.get_kv(closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
-        except RaftKVError:
-            closed = None  # without the cluster, the lease has expired
-        if closed is not None and current is not None:
-            token, _, reason = closed.value.partition(b" ")
-            why = reason.decode() if int(token) == current.token else ""
-        return round_ended(why, may_have_happened=may_have_happened)
+            reason = await self.closed_because()
+        except RaftKVError as error:
+            text = f"the round has ended for this participant, and whether it was closed is unknown: {error.message}"
+            return LockLost(text, may_have_happened=may_have_happened)
+        return round_ended(reason, may_have_happened=may_have_happened)
+
+    async def closed_because(self) -> str:
+        """Who has closed the incarnation that this client is in, and why. Empty if nobody has.
+
+        Raises the error of a read that has failed.
+        """
+        current = self.entered
+        if current is None:
+            return ""
+        closed = await self.kv.get_kv(closed_key(self.prefix, current.token), timeout=REASON_TIMEOUT_S)
+        if closed is not None:
+            return closed.value.decode(errors="replace")
+        try:
+            closed = await self.kv.get_kv(_old_closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
+        except PermissionDenied:
+            # A lease that ends while it is still valid has not expired: somebody has revoked it.
+            if not await self._goes_on(current) and current.lease.valid_for > 0:
+                return f"closed by a client of version 0.3.2 or older, whose reason in {CLOSED_PREFIX.decode()} this user may not read"
+            raise
+        token, _, reason = (b"" if closed is None else closed.value).partition(b" ")
+        return reason.decode(errors="replace") if token == b"%d" % current.token else ""
 
     async def leave(self) -> None:
         """Stop keeping the lease alive."""
@@ -155,19 +178,46 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     """End a round with all of its keys. Returns whether it existed.
 
     Its participants get LockLost with the reason: from a write at once, from a wait when it notices, within the
-    round's ttl.
+    round's ttl. It works on a full cluster, too.
     """
+    reason = reason or "closed without a reason"  # an empty one would mean that it was not closed
     life = await kv.get_kv(prefix + b"life")
     # A key of this name on another lease belongs to another program, whose lease must not be revoked.
     if life is None or life.lease != shared_lease_id(prefix):
         return False
-    granted = await kv.lease_grant(CLOSED_TTL_S)
-    await kv.put(closed_key(prefix), b"%d %s" % (life.create_revision, reason.encode()), lease=granted.id)
-    try:
+    token = life.create_revision
+    unchanged = [CreateRevision(life.key) == token]
+    if not await record_close(kv, closed_key(prefix, token), reason.encode(), unchanged):
+        return await close_round(kv, prefix, reason)  # it has expired meanwhile, and may have begun again
+    with suppress(PermissionDenied):
+        await record_close(
+            kv, _old_closed_key(prefix), b"%d %s" % (token, reason.encode()), unchanged, ttl_s=CLOSED_TTL_S
+        )
+    with suppress(LeaseNotFound):  # it has expired meanwhile
         await kv.lease_revoke(life.lease)
-    except LeaseNotFound:
-        pass  # it has expired meanwhile
     return True
+
+
+async def record_close(
+    kv: ClientOperations,
+    key: bytes,
+    value: bytes,
+    conditions: Sequence[Compare],
+    also: Sequence[Operation] = (),
+    *,
+    ttl_s: float = RECORD_TTL_S,
+) -> bool:
+    """Write a key that expires, and do the operations `also`, if the conditions hold. Returns whether they held."""
+    granted = await reserve.grant(kv, ttl_s, ends_work=True)
+    txn = kv.txn().if_(*conditions).then(Put(key, value, lease=granted.id), *also)
+    try:
+        done = await reserve.commit(kv, txn, ends_work=True)
+    except PermissionDenied:
+        await kv.lease_revoke(granted.id)
+        raise
+    if not done.succeeded:
+        await kv.lease_revoke(granted.id)
+    return done.succeeded
 
 
 def shared_lease_id(name: bytes) -> int:
@@ -180,8 +230,13 @@ def round_prefix(run_id: str, round_: int) -> bytes:
     return PREFIX + f"{run_id}/{round_}/".encode()
 
 
-def closed_key(prefix: bytes) -> bytes:
-    """The key that says who has closed the round with this prefix, and why."""
+def closed_key(prefix: bytes, token: Revision) -> bytes:
+    """The key that says who has closed this incarnation of the round with this prefix, and why."""
+    run, _, round_ = prefix[:-1].rpartition(b"/")
+    return b"%s/closed/%s/%d" % (run, round_, token)
+
+
+def _old_closed_key(prefix: bytes) -> bytes:
     return CLOSED_PREFIX + prefix.removeprefix(PREFIX)[:-1]
 
 

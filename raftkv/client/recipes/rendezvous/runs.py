@@ -13,10 +13,13 @@ There are four kinds of runs. Each writes down what is shown here beside its own
 import json
 import re
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.outages import pause
 from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.queue_search import readable_ranges
 from raftkv.client.recipes.rendezvous.model import (
     GONE,
     INIT_METHOD,
@@ -28,25 +31,29 @@ from raftkv.client.recipes.rendezvous.model import (
     RendezvousRun,
     state_by_lease,
 )
-from raftkv.client.recipes.rendezvous.round import PREFIX, RANKS, close_round, round_prefix
+from raftkv.client.recipes.rendezvous.round import CLOSED_PREFIX, PREFIX, RANKS, close_round, round_prefix
+from raftkv.client.recipes.rendezvous.torchft_generation import OWNER_PREFIX, Generation
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
+    LEAD,
     REPLICA,
     SUFFIX,
     Quorum,
     Replica,
     Waiting,
+    job_prefix,
     next_quorum,
     read_member,
 )
 from raftkv.client.recipes.rendezvous.torchrun.view import STATE_PREFIX, close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Range
-from raftkv.errors import InvalidRequest
+from raftkv.errors import InvalidRequest, PermissionDenied, Unsupported
 from raftkv.wire.commands import prefix_range_end
 
 _KEYS_READ: Final = 200
 _KEYS_PER_TXN: Final = 100
+_OLD_REJOIN_S: Final = 2.0  # a lighthouse of version 0.3.2 joins its job again after half a second
 _AGENTS: Final = ".agents"
 _MEETING: Final = ".meeting"
 _ROUND_KEY: Final = re.compile(rb"rdzv/([^/]+)/([0-9]+)/(.*)", re.DOTALL)
@@ -64,8 +71,15 @@ async def list_runs(kv: ClientOperations, prefix: str = "", *, limit: int = 0, a
 
 
 async def find_runs(kv: ClientOperations, prefix: str = "") -> list[FoundRun]:
-    """The runs whose ids start with `prefix`, in the order of their ids, without their details."""
-    found = await _find(kv, _starting_with(STATE_PREFIX, prefix), _starting_with(PREFIX, _as_round(prefix)))
+    """The runs that the user may read and whose ids start with `prefix`, by id, without their details."""
+    states, rounds = _starting_with(STATE_PREFIX, prefix), _starting_with(PREFIX, _as_round(prefix))
+    try:
+        found = await _find(kv, [states], [rounds])
+    except PermissionDenied:
+        if not kv._user_name:
+            raise
+        readable = await readable_ranges(kv)
+        found = await _find(kv, _within(states, readable), _within(rounds, readable))
     return [one for one in found if one.run.startswith(prefix)]
 
 
@@ -78,14 +92,34 @@ async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
     """End a run of any kind, and tell its participants the reason. Returns whether it existed.
 
     The agents of torchrun end their workers. Others get LockLost from their next call of the store.
+    Raises Unsupported if a lighthouse of an older version has started the job again.
     """
-    closed = False
-    for found in await _find_run(kv, run):
+    runs = await _find_run(kv, run)
+    # A torchft job has a generation also while all of its hosts are cut off, and its round has expired.
+    generation = Generation(kv, run)
+    closed = has_generation = "/" not in run and await generation.find()
+    had_old_lighthouse = any(found.kind == TORCHFT for found in runs) and await _has_old_lighthouse(kv, run)
+    for found in runs:
         if found.kind == TORCHRUN:
             closed |= await close_torchrun(kv, run, reason)
         for prefix in found.rounds:
             closed |= await close_round(kv, prefix, reason)
+    if has_generation:
+        await generation.close(reason)
+    if had_old_lighthouse:
+        await pause(kv, _OLD_REJOIN_S)
+        if await _has_old_lighthouse(kv, run):
+            raise Unsupported(
+                f"job {run!r} goes on: a lighthouse of version 0.3.2 or older has started it again. It stops only if "
+                f"its user may read, and this user may write, {CLOSED_PREFIX.decode()}{run}{SUFFIX}/0. "
+                "Grant that and close the job again, or stop it on its hosts"
+            )
     return closed
+
+
+async def _has_old_lighthouse(kv: ClientOperations, job: str) -> bool:
+    hosts = await AsyncLock(kv, job_prefix(job) + LEAD).queue()
+    return any(not host.owner.startswith(OWNER_PREFIX.encode()) for host in hosts)
 
 
 class _RoundKeys(NamedTuple):
@@ -102,19 +136,38 @@ Bounds = tuple[bytes, bytes]
 
 async def _find_run(kv: ClientOperations, run: str) -> list[FoundRun]:
     state, name = STATE_PREFIX + run.encode(), PREFIX + _as_round(run).encode()
-    found = await _find(kv, (state, state + b"\0"), (name + b".", name + b"0"))  # `.` and `/`, which follows it
+    rounds = [(name + b".", name + b"0")]  # `.` and `/`, which follows it
+    try:
+        found = await _find(kv, [(state, state + b"\0")], rounds)
+    except PermissionDenied:
+        # Only torchrun needs a right to the state. Its other keys tell whether this is one of its jobs.
+        found = await _find(kv, [], rounds)
+        if any(one.run == _as_round(run) + _AGENTS for one in found):
+            raise
     return [one for one in found if one.run == run]
 
 
-async def _find(kv: ClientOperations, states: Bounds, rounds: Bounds) -> list[FoundRun]:
+def _within(bounds: Bounds, permitted: Sequence[Bounds]) -> list[Bounds]:
+    """The parts of a range that these sorted ranges of permissions cover. They do not overlap."""
+    parts: list[Bounds] = []
+    position, last = bounds
+    for key, range_end in permitted:
+        start, end = max(position, key), last if range_end == b"\0" else min(last, range_end or key + b"\0")
+        if start < end:
+            parts.append((start, end))
+            position = end
+    return parts
+
+
+async def _find(kv: ClientOperations, states: list[Bounds], rounds: list[Bounds]) -> list[FoundRun]:
     """The runs in these ranges of keys, by id."""
     found: dict[tuple[str, str, int], FoundRun] = {}
     by_round: dict[str, str] = {}
-    for key in (await kv.range(*states, keys_only=True)).kvs:
+    for key in [key for bounds in states for key in (await kv.range(*bounds, keys_only=True)).kvs]:
         run = key.key.removeprefix(STATE_PREFIX).decode("utf-8", "replace")
         found[run, TORCHRUN, 0] = FoundRun(run, TORCHRUN, 0, [], key)
         by_round[_as_round(run)] = run
-    for (name, number), keys in (await _rounds(kv, rounds)).items():
+    for (name, number), keys in [item for bounds in rounds for item in (await _rounds(kv, bounds)).items()]:
         part = _PART.fullmatch(name)
         is_of_ranks = keys.has_ranks or name.endswith(_MEETING)
         if part is not None and part[1] in by_round and not is_of_ranks:

@@ -1,6 +1,6 @@
 """Who takes part in the next step of a torchft job: the rules of torchft's lighthouse, without I/O.
 
-raftkv/torch/lighthouse.py carries them out. The keys of a job are those of the round `JOB.torchft`
+raftkv/torch/lighthouse_host.py carries them out. The keys of a job are those of the round `JOB.torchft`
 (round.py):
 
 - `replica/ID`: the replica sends heartbeats to the lighthouse on its host. The value is its waiting or its last call:
@@ -19,6 +19,7 @@ from typing import Final, Mapping, NamedTuple
 import msgpack
 
 from raftkv.client.recipes.rendezvous.round import round_prefix
+from raftkv.common.printable import printable
 from raftkv.common.units import Milliseconds
 from raftkv.common.varints import varint
 from raftkv.errors import InvalidRequest
@@ -29,6 +30,7 @@ REPLICA: Final = b"replica/"
 QUORUM: Final = b"quorum"
 MEMBERS: Final = b"quorum-members"
 LEAD: Final = b"lead"
+NAMES_MAX: Final = 10  # in a list of a message
 
 _REPLICA_ID, _ADDRESS, _STEP, _SHRINK_ONLY, _COMMIT_FAILURES = 1, 2, 4, 6, 8  # fields of QuorumMember
 _FIXED_BYTES: Final = {1: 8, 5: 4}  # of other types of fields
@@ -152,7 +154,7 @@ def next_quorum(
             return Waiting(f"others may join within {options.join_timeout_ms / 1000:g} s", absent)
     members = {name: read_member(call[CALL_BYTES:]) for name, call in joined.items()}
     calls = {name: joined[name] for name in sorted(joined)}
-    if any(member.shrink_only for member in members.values()):
+    if last.calls and any(member.shrink_only for member in members.values()):
         calls = {name: call for name, call in calls.items() if name in last.calls}
         if not calls:
             return Waiting("a replica accepts only members of the last quorum", list(last.calls))
@@ -160,6 +162,23 @@ def next_quorum(
     is_new = calls.keys() != last.calls.keys() or any(members[name].commit_failures for name in calls)
     computing = {name: one.call[:CALL_BYTES] for name, one in replicas.items() if one.call and name not in joined}
     return Quorum(last.number + is_new, created_ms, calls, computing)
+
+
+def describe_wait(calls: Mapping[str, bytes], last: Quorum, options: Options) -> str:
+    """Who waits for the next quorum and who is missing, for logs. `calls`: the values of the replicas' keys."""
+    came = sorted(name for name, call in calls.items() if last.awaits(name, call))
+    missing = [*sorted(calls.keys() - came), *(f"{name} (no heartbeats)" for name in last.calls if name not in calls)]
+    unknown = options.min_replicas - len(came) - len(missing)
+    following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
+    reason = following.reason if isinstance(following, Waiting) else "the elected lighthouse has not formed it yet"
+    absent = [_some(missing)] * bool(missing) + [f"{unknown} that did not start yet"] * (unknown > 0)
+    parts = reason, f"came: {_some(came) or 'none'}", f"missing: {', '.join(absent) or 'none'}"
+    return "; ".join(filter(None, parts))
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return printable(", ".join(names[:NAMES_MAX])) + more
 
 
 def read_member(message: bytes) -> QuorumMember:

@@ -159,7 +159,7 @@ class World:
             asyncio.get_running_loop().call_later(LATENCY_S / 4, self._cancel)
 
 
-def at_each_request(monkeypatch, fault, scenario):
+def at_each_request(monkeypatch, fault, scenario, timeout_s=300):
     """Run `scenario(world)` with the fault at the first request, then at the second, and so on. Returns how often."""
     at = 0
     while True:
@@ -171,7 +171,7 @@ def at_each_request(monkeypatch, fault, scenario):
 
             async def run(cluster=cluster, at=at):
                 world = World(cluster, fault, at)
-                async with asyncio.timeout(300):
+                async with asyncio.timeout(timeout_s):
                     await scenario(world)
                 return world
 

@@ -1,0 +1,154 @@
+"""The generation of a torchft job: the record that tells a host after an outage whether its job still exists.
+
+The round of a job expires 30 s after its last lighthouse was connected. The keys below `rdzv/JOB.torchft/job/` have a
+lease of a day, and the end of the job deletes them. So a host that does not find its generation has to stop.
+
+- `generation`: its create revision is the generation.
+- `finished`: the work of a host has succeeded, and no replica has asked for a quorum since. That host may only have
+  left the job, so the job ends when this key exists and no lighthouse is connected.
+
+`rdzv/JOB.torchft/closed/job/GENERATION` says who has closed a generation, and why.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.paging import ranges_of, read
+from raftkv.client.recipes.rendezvous.round import PREFIX, REASON, RECORD_TTL_S, closed_key, record_close
+from raftkv.client.recipes.rendezvous.torchft_quorum import LEAD, QUORUM, SUFFIX, job_prefix
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import draw_lease_id
+from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Range, Version, exists, missing
+from raftkv.common.units import Revision
+from raftkv.errors import LeaseExists, LeaseNotFound, LockLost
+from raftkv.wire.commands import prefix_range_end
+
+OWNER_PREFIX: Final = "generation/"
+"""What a lighthouse's name in the election starts with. Those of version 0.3.2 and older do not have it."""
+
+
+ENDED: Final = "ended"
+"""In the details of LockLost, if the generation has ended. After another LockLost, a host joins the job again."""
+
+
+class Generation:
+    """The generation of a job that one host, or one operator, has found."""
+
+    def __init__(self, kv: ClientOperations, job: str) -> None:
+        self.number: Revision = 0
+        """0: none was found yet."""
+        self.is_own = False
+        """This object has begun it."""
+        self.prefix = PREFIX + f"{job}{SUFFIX}/job/".encode()
+        self.key = self.prefix + b"generation"
+        self.finished_key = self.prefix + b"finished"
+        self.seen_finished: Revision = 0
+        """The create revision of `finished`, if this host took part in the job while that key existed."""
+        self._kv = kv
+        self._job = job
+        self._lead = job_prefix(job) + LEAD + b"/"
+        self._lease_id = 0
+
+    @property
+    def goes_on(self) -> Compare:
+        """The condition for writes of this host."""
+        return CreateRevision(self.key) == self.number
+
+    async def find(self) -> bool:
+        """Take the present generation. Returns whether there is one."""
+        if (found := await self._kv.get_kv(self.key)) is not None:
+            self.number, self._lease_id = found.create_revision, found.lease
+        return found is not None
+
+    async def begin(self) -> None:
+        """For a new host: take the present generation, or begin one."""
+        if await self.find():
+            await self.end_if_finished()
+        lease_id = draw_lease_id()
+        while not await self.find():
+            with suppress(LeaseExists):
+                await self._kv.lease_grant(RECORD_TTL_S, lease_id=lease_id)
+            await self._kv.txn().if_(missing(self.key)).then(Put(self.key, "", lease=lease_id)).commit()
+            self.is_own = True
+        if self.is_own and self._lease_id != lease_id:  # another host was faster
+            self.is_own = False
+            await self._revoke(lease_id)
+
+    async def may_return(self) -> bool:
+        """For a host that was cut off: whether it may join now, or has to ask again. Raises LockLost."""
+        hosts = Range(self._lead, prefix_range_end(self._lead), count_only=True)
+        reads = Get(self.key), Get(self.finished_key), Get(job_prefix(self._job) + QUORUM), hosts
+        generation, finished, quorum, connected = await read(self._kv, *reads)
+        await self._check(generation.kvs)
+        if not finished.kvs or finished.kvs[0].create_revision == self.seen_finished:
+            return True
+        # Another host has finished while this one was away. If the remaining ones finish too, it would train alone.
+        if connected.count:
+            return bool(quorum.kvs) and quorum.kvs[0].mod_revision > finished.kvs[0].mod_revision
+        await self.end_if_finished()
+        return False
+
+    async def follow(self) -> None:
+        """Watch the generation while this host takes part. Raises LockLost."""
+        found = await self._kv.range(prefix=self.prefix)
+        await self._check([one for one in found.kvs if one.key == self.key])
+        self.seen_finished = next((one.create_revision for one in found.kvs if one.key == self.finished_key), 0)
+        async with self._kv.watch(prefix=self.prefix, start_revision=found.revision + 1) as watch:
+            async for event in watch:
+                if event.key == self.key and event.type == "delete":
+                    raise await self.ended()
+                if event.key == self.finished_key and event.type != "delete":
+                    self.seen_finished = event.kv.create_revision
+
+    async def renew(self) -> None:
+        """Keep the record for another day. This writes no history."""
+        with suppress(LeaseNotFound):  # `follow` reports the end
+            await self._kv.lease_keep_alive_once(self._lease_id)
+
+    async def ended(self) -> LockLost:
+        """The error for a host whose generation is gone. Raises the error of reading the reason."""
+        closed = await self._kv.get_kv(closed_key(self.prefix, self.number))
+        if closed is not None:
+            return self.closed(closed.value.decode(errors="replace"))
+        return LockLost(
+            f"job {self._job!r} has ended while this host was cut off: "
+            "the other hosts have finished it, or no host has reached the cluster for a day",
+            details={ENDED: True},
+        )
+
+    def closed(self, reason: str) -> LockLost:
+        """The error for a host whose job was closed."""
+        return LockLost(f"job {self._job!r} has ended: {reason}", details={ENDED: True, REASON: reason})
+
+    async def finish(self) -> None:
+        """Write down that the work of this host has succeeded."""
+        txn = self._kv.txn().if_(self.goes_on).then(Put(self.finished_key, "", lease=self._lease_id))
+        await reserve.commit(self._kv, txn, ends_work=True)
+
+    async def end_if_finished(self) -> None:
+        """End the generation if a host has finished, and no lighthouse is connected."""
+        conditions = self.goes_on, exists(self.finished_key), Version(self._lead, prefix=True) == 0
+        txn = self._kv.txn().if_(*conditions).then(Delete(self.key), Delete(self.finished_key)).else_(Get(self.key))
+        done = await reserve.commit(self._kv, txn, ends_work=True)
+        # An earlier attempt may have succeeded without an answer. The lease serves no other generation.
+        if done.succeeded or not self._is_in(ranges_of(done)[0].kvs):
+            await self._revoke(self._lease_id)
+
+    async def close(self, reason: str, *conditions: Compare) -> None:
+        """End the generation with a reason, unless it has ended or one of the conditions does not hold."""
+        key, deletes = closed_key(self.prefix, self.number), [Delete(self.key), Delete(self.finished_key)]
+        if await record_close(self._kv, key, reason.encode(), [self.goes_on, *conditions], deletes):
+            await self._revoke(self._lease_id)
+
+    def _is_in(self, found: list[KeyValue]) -> bool:
+        return bool(found) and found[0].create_revision == self.number
+
+    async def _check(self, found: list[KeyValue]) -> None:
+        if not self._is_in(found):
+            raise await self.ended()
+
+    async def _revoke(self, lease_id: int) -> None:
+        with suppress(LeaseNotFound):
+            await self._kv.lease_revoke(lease_id)

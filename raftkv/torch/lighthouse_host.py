@@ -1,0 +1,474 @@
+"""What the lighthouse on one host does in a torchft job.
+
+Each serves the replicas on its host, on the loopback interface. It writes down which of them send heartbeats, and which
+wait for a quorum. One of the lighthouses is elected to form quorums (client/recipes/rendezvous/torchft_quorum.py). All
+of them watch the last quorum, and answer the calls in it. What a lighthouse has written belongs to its lease, so a lost
+host is like replicas that have stopped. After an outage it joins again if the job has not ended meanwhile
+(torchft_generation.py).
+"""
+
+import asyncio
+import logging
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from socket import gethostname
+from typing import Any, Callable, Coroutine, Final, Iterable
+
+from raftkv.client.client import AsyncClient
+from raftkv.client.kept_lease import AsyncKeptLease
+from raftkv.client.recipes.base.adapter import GuardedOperations
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.outages import Expiring, while_valid
+from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
+from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
+from raftkv.client.recipes.rendezvous.torchft_generation import ENDED, OWNER_PREFIX, Generation
+from raftkv.client.recipes.rendezvous.torchft_quorum import (
+    CALL_BYTES,
+    LEAD,
+    QUORUM,
+    REPLICA,
+    SUFFIX,
+    Options,
+    Quorum,
+    Replica,
+    describe_wait,
+    job_prefix,
+    next_quorum,
+    read_fields,
+    read_member,
+)
+from raftkv.client.sansio.txn import Delete, Operation, Put, Value, Version, missing
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError, Unreachable
+from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall
+from raftkv.wire.http2.grpc import Failure
+
+LEASE_S_MIN: Final = 2.0  # the cluster grants no shorter ones
+JOB_TTL_S: Final = 30.0  # then the job's keys are deleted when its last lighthouse has stopped
+CHECK_S: Final = 0.1
+RETRY_S: Final = 0.5
+REPLICA_ID_BYTES_MAX: Final = 1024
+RENEW_S: Final = 600.0  # the record of the generation, which has a lease of a day
+FIRST_REPORT_S: Final = 10.0
+REPORT_S: Final = 30.0
+DESCRIBE_S: Final = 1.0  # for reading who is missing
+BEFORE_TIMEOUT_S: Final = 0.1  # a call is failed this much earlier, so that its client gets the text
+LEAVE_S: Final = 5.0
+_DEADLINE_EXCEEDED, _ABORTED = 4, 10  # of gRPC
+
+logger = logging.getLogger("raftkv.torch.lighthouse")
+
+
+class JobHost:
+    """The part of one host in a job. It gets its client and its calls from `Lighthouse`, in one event loop."""
+
+    def __init__(self, job: str, options: Options) -> None:
+        self._job = job
+        self._options = options
+        self._prefix = job_prefix(job)
+        self._replicas: dict[str, _LocalReplica] = {}
+        self._unwritten: set[str] = set()
+        """The replicas whose keys are not up to date."""
+        self._has_unwritten = asyncio.Event()
+        self._reports: set[asyncio.Task[None]] = set()
+        self._reported_s = float("-inf")
+        self._lease_id = 0
+        self._has_started = self._has_trained = False
+        self.clients: set[ClientConnection] = set()
+        self.has_succeeded = False
+        """Set before `run` is cancelled, if the work of this host has succeeded."""
+
+    async def run(self, kv: AsyncClient, on_started: Callable[[], None]) -> None:
+        """Take part in the job until the task is cancelled.
+
+        Raises LockLost when the job has ended, InvalidRequest if it has other options, and any error of the start.
+        """
+        self._kv, self._generation = kv, Generation(kv, self._job)
+        self._round = Round(kv, self._job + SUFFIX, 0, JOB_TTL_S)
+        await self._generation.begin()
+        try:
+            await _until_one_ends(self._serve(on_started), self._find_silent())
+        except asyncio.CancelledError:
+            with suppress(RaftKVError):  # the record of the job expires
+                patience = Expiring(JOB_TTL_S if self.has_succeeded else 0)
+                await while_valid(kv, patience, f"leave job {self._job!r}", self._leave)
+            raise
+        finally:
+            for report in self._reports:
+                report.cancel()
+            await self._round.leave()
+
+    async def _serve(self, on_started: Callable[[], None]) -> None:
+        """Take part in the job, again after each outage."""
+        kv, reported = self._kv, ""
+        while True:
+            try:
+                if self._has_started:
+                    await self._return()
+                current = await self._round.incarnation()
+                await self._revoke_ended(kv)
+                async with kv.lease(max(LEASE_S_MIN, self._options.heartbeat_timeout_ms / 1000)) as lease:
+                    self._lease_id = lease.id
+                    await self._agree(kv, current)
+                    if not self._has_started:
+                        self._has_started = True
+                        on_started()
+                    await _until_one_ends(
+                        self._follow(kv),
+                        self._generation.follow(),
+                        self._renew(),
+                        self._publish(kv, lease),
+                        self._lead(kv, lease, current),
+                        _lost(lease),
+                    )
+            except RaftKVError as error:
+                if isinstance(error, InvalidRequest) or error.details.get(ENDED) or not self._has_started:
+                    raise
+                if error.message != reported:
+                    reported = error.message
+                    logger.warning("job %r: this lighthouse joins again: %s", self._job, reported)
+                await asyncio.sleep(RETRY_S)
+
+    async def _return(self) -> None:
+        """Wait until this host may join the job again. Raises LockLost if the job has ended."""
+        await self._check_closed()
+        await self._revoke()  # its place in the election would stay until it expires
+        while not await self._generation.may_return():
+            await asyncio.sleep(RETRY_S)
+        await self._round.leave()
+
+    async def _check_closed(self) -> None:
+        """Raise LockLost if the round was closed. A client of version 0.3.2 or older closes nothing else."""
+        try:
+            reason = await self._round.closed_because()
+        except PermissionDenied:
+            return  # only the key of those versions is out of reach, so the generation decides
+        if reason:
+            # For hosts that are cut off. If the round has begun again, the generation is in use by a later job.
+            await self._generation.close(reason, missing(self._prefix + b"life"))
+            raise self._generation.closed(reason)
+
+    async def _leave(self) -> None:
+        """Write down whether this host has finished. The last one to leave a finished job ends its generation."""
+        try:
+            async with asyncio.timeout(LEAVE_S):
+                # A host that has only looked in must not end the job of others that are cut off.
+                if self.has_succeeded and (self._has_trained or self._generation.is_own):
+                    await self._generation.finish()
+                await self._revoke()
+                await self._generation.end_if_finished()
+        except TimeoutError:
+            raise Unreachable(f"the cluster did not answer within {LEAVE_S:g} s") from None
+
+    async def _revoke(self) -> None:
+        if self._lease_id:
+            with suppress(LeaseNotFound):
+                await self._kv.lease_revoke(self._lease_id)
+            self._lease_id = 0
+
+    async def _renew(self) -> None:
+        while True:
+            await self._generation.renew()
+            await asyncio.sleep(RENEW_S)
+
+    async def _revoke_ended(self, kv: AsyncClient) -> None:
+        """End the leases of lighthouses that were killed on this host, so that nobody waits for their replicas."""
+        for entry in await kv.lock(self._prefix + LEAD).queue():
+            process, _, place = entry.owner.decode(errors="replace").partition(" ")
+            if place and place == _place() and not _is_running(int(process.rpartition(":")[2])):
+                with suppress(LeaseNotFound):
+                    await kv.lease_revoke(entry.lease)
+
+    async def _agree(self, kv: AsyncClient, current: RoundIncarnation) -> None:
+        """Store the options of the job, or compare them with the stored ones. Raises InvalidRequest."""
+        key = self._prefix + QUORUM
+        first = Quorum(current.token, 0, {}, {})  # a revision: larger than all numbers under an earlier token
+        put = Put(key, first.changes(self._options, {})[QUORUM], lease=current.lease.id)
+        if (await current.kv.txn().if_(missing(key)).then(put).commit()).succeeded:
+            return
+        values, _ = await self._read_quorum(kv)
+        options, last = Quorum.read(values)
+        if options == self._options and (self._has_started or not last.calls):
+            return
+        # If all hosts have stopped, the job starts again: with these options, and without the earlier replicas.
+        changes = Quorum(last.number, 0, {}, {}).changes(self._options, values)
+        puts = (Put(self._prefix + name, value, lease=current.lease.id) for name, value in changes.items())
+        conditions = Value(key) == values[QUORUM], Version(self._prefix + LEAD, prefix=True) == 0
+        if not (await current.kv.txn().if_(*conditions).then(*puts).commit()).succeeded:
+            options, _ = Quorum.read((await self._read_quorum(kv))[0])
+            if options != self._options:
+                raise self._other_options(options)
+
+    async def _read_quorum(self, kv: AsyncClient) -> tuple[dict[bytes, bytes], Revision]:
+        """The keys of the last quorum, and the revision of the read."""
+        found = await kv.range(prefix=self._prefix + QUORUM)
+        if not found.kvs:
+            raise await self._round_ended()
+        return {pair.key.removeprefix(self._prefix): pair.value for pair in found.kvs}, found.revision
+
+    async def _round_ended(self) -> LockLost:
+        """The error after which this host joins again. Raises LockLost if the job was closed."""
+        await self._check_closed()
+        return LockLost("the keys of the job have expired")
+
+    def _other_options(self, others: Options) -> InvalidRequest:
+        values = zip(Options._fields, self._options, others, strict=True)
+        different = ", ".join(f"{name} {mine} here, {other} there" for name, mine, other in values if mine != other)
+        return InvalidRequest(f"job {self._job!r} has other options on other hosts: {different}")
+
+    async def _follow(self, kv: AsyncClient) -> None:
+        """Answer the calls in each new quorum."""
+        values, revision = await self._read_quorum(kv)
+        self._on_quorum(values)
+        async with kv.watch(prefix=self._prefix + QUORUM, start_revision=revision + 1) as watch:
+            async for batch in watch.batches():
+                for event in batch.events:
+                    if event.type == "delete":
+                        raise await self._round_ended()
+                    values[event.key.removeprefix(self._prefix)] = event.value
+                self._on_quorum(values)
+
+    def _on_quorum(self, values: dict[bytes, bytes]) -> None:
+        options, quorum = Quorum.read(values)
+        if options != self._options:
+            raise self._other_options(options)
+        message = b""
+        for name, replica in self._replicas.items():
+            if replica.waiting is not None and quorum.calls.get(name) == replica.call:
+                message = message or quorum.message()
+                replica.waiting.answer(message)
+                replica.stop_waiting()
+                self._has_trained = True
+
+    async def _publish(self, kv: AsyncClient, lease: AsyncKeptLease) -> None:
+        """Write down which replicas send heartbeats, and which wait for a quorum."""
+        self._unwritten |= self._replicas.keys()
+        while True:
+            while names := list(self._unwritten)[: OPERATIONS_PER_TXN - 1]:
+                self._unwritten.difference_update(names)
+                writes = [self._write_of(name, lease) for name in names]
+                if any(name in self._replicas and self._replicas[name].waiting for name in names):
+                    writes.append(Delete(self._generation.finished_key))  # the job goes on without that host
+                await self._commit(kv, writes)
+            self._has_unwritten.clear()
+            await self._has_unwritten.wait()
+
+    async def _commit(self, kv: GuardedOperations | AsyncClient, writes: Iterable[Operation]) -> None:
+        """Write, unless the generation has ended. Raises LockLost."""
+        if not (await kv.txn().if_(self._generation.goes_on).then(*writes).commit()).succeeded:
+            raise await self._generation.ended()
+
+    def _write_of(self, name: str, lease: AsyncKeptLease) -> Operation:
+        replica, key = self._replicas.get(name), self._prefix + REPLICA + name.encode()
+        if replica is None or replica.is_silent:
+            return Delete(key)
+        return Put(key, b"" if replica.waiting is None else replica.call, lease=lease.id)
+
+    async def _lead(self, kv: AsyncClient, lease: AsyncKeptLease, current: RoundIncarnation) -> None:
+        """Wait to be elected, then form quorums."""
+        election = kv.election(self._prefix + LEAD, lease=lease)
+        await election.campaign(f"{OWNER_PREFIX}{process_name()} {_place()}")
+        values, _ = await self._read_quorum(kv)  # nobody else writes it now
+        _, last = Quorum.read(values)
+        start = self._prefix + REPLICA
+        found = await kv.range(prefix=start)
+        replicas = {pair.key[len(start) :].decode(): Replica(pair.value, _now_ms()) for pair in found.kvs}
+        changed = asyncio.Event()
+
+        async def read_changes() -> None:
+            async with kv.watch(prefix=start, start_revision=found.revision + 1) as watch:
+                async for event in watch:
+                    name = event.key[len(start) :].decode()
+                    if event.type == "delete":
+                        replicas.pop(name, None)
+                    else:
+                        replicas[name] = Replica(event.value, _now_ms())
+                    changed.set()
+
+        async def form_quorums() -> None:
+            nonlocal last
+            while True:
+                changed.clear()
+                following = next_quorum(replicas, last, self._options, _now_ms(), round(time.time() * 1000))
+                if isinstance(following, Quorum):
+                    changes = following.changes(self._options, values)
+                    puts = (Put(self._prefix + key, value, lease=current.lease.id) for key, value in changes.items())
+                    await self._commit(election.guard(current.kv), puts)
+                    last = following
+                    values.update(changes)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._options.quorum_tick_ms / 1000):
+                        await changed.wait()
+
+        await _until_one_ends(read_changes(), form_quorums())
+
+    # The replicas on this host.
+
+    def on_connect(self, client: ClientConnection) -> None:
+        """So that it is closed at the end."""
+        self.clients.add(client)
+
+    def on_disconnect(self, client: ClientConnection) -> None:
+        """The processes of its replicas have ended."""
+        self.clients.discard(client)
+        for name in [name for name, replica in self._replicas.items() if replica.client is client]:
+            self._replicas.pop(name).stop_waiting()
+            self._write(name)
+
+    def on_call(self, call: LighthouseCall) -> None:
+        """A heartbeat, or a replica that waits for the next quorum. Raises InvalidRequest."""
+        message = read_fields(call.request).get(1, b"")
+        if not isinstance(message, bytes):
+            raise InvalidRequest("the request has no replica")
+        if call.path == HEARTBEAT:
+            self._on_heartbeat(call.client, message.decode(errors="replace"))
+            call.answer()
+            return
+        name = read_member(message).replica_id
+        replica = self._on_heartbeat(call.client, name)
+        if replica.waiting is not None:
+            replica.waiting.fail(Failure(_ABORTED, "a later call of this replica has taken its place"))
+            replica.stop_waiting()
+        replica.call, replica.waiting = os.urandom(CALL_BYTES) + message, call
+        replica.report = asyncio.create_task(self._report(call))
+        self._reports.add(replica.report)
+        replica.report.add_done_callback(self._reports.discard)
+        self._write(name)
+
+    def on_cancel(self, call: LighthouseCall) -> None:
+        """The replica does not wait any more."""
+        for name, replica in self._replicas.items():
+            if replica.waiting is call:
+                replica.stop_waiting()
+                self._write(name)
+
+    async def _report(self, call: LighthouseCall) -> None:
+        """While a call waits, log who is missing. Just before its timeout, fail it with the same text."""
+        began_s = _now_s()
+        fails_s = began_s + call.timeout_s - BEFORE_TIMEOUT_S if call.timeout_s > 2 * BEFORE_TIMEOUT_S else float("inf")
+        last_s, due_s = max(fails_s - DESCRIBE_S, (began_s + fails_s) / 2), began_s + FIRST_REPORT_S
+        while due_s < last_s:
+            await asyncio.sleep(due_s - _now_s())
+            due_s += REPORT_S
+            if _now_s() - self._reported_s >= FIRST_REPORT_S:  # one line for all replicas of this host
+                self._reported_s = _now_s()
+                text = "job %r: waiting for a quorum for %.0f s: %s"
+                logger.warning(text, self._job, _now_s() - began_s, await self._describe(DESCRIBE_S))
+        await asyncio.sleep(last_s - _now_s())
+        state = await self._describe(fails_s - _now_s())
+        await asyncio.sleep(fails_s - _now_s())
+        text = f"job {self._job!r}: timed out waiting for a quorum after {call.timeout_s:.3g} s: {state}"
+        logger.warning("%s", text)
+        call.fail(Failure(_DEADLINE_EXCEEDED, text))
+        self.on_cancel(call)
+
+    async def _describe(self, timeout_s: float) -> str:
+        """Who has come and who is missing."""
+        try:
+            found = await self._kv.range(prefix=self._prefix, timeout=max(timeout_s, 0.01))
+        except RaftKVError as error:
+            return f"who is missing could not be read from the cluster: {error.message}"
+        values = {pair.key.removeprefix(self._prefix): pair.value for pair in found.kvs}
+        if QUORUM not in values or not self._lease_id:
+            return "this lighthouse has not joined the job again yet"
+        calls = {key[len(REPLICA) :].decode(): value for key, value in values.items() if key.startswith(REPLICA)}
+        return describe_wait(calls, Quorum.read(values)[1], self._options)
+
+    def _on_heartbeat(self, client: ClientConnection, name: str) -> "_LocalReplica":
+        if not 0 < len(name.encode()) <= REPLICA_ID_BYTES_MAX:
+            raise InvalidRequest(f"a replica id must have 1 to {REPLICA_ID_BYTES_MAX} bytes")
+        replica = self._replicas.get(name)
+        if replica is None:
+            replica = self._replicas[name] = _LocalReplica()
+            self._write(name)
+        elif replica.is_silent:
+            replica.is_silent = False
+            # A quorum that was formed before the silence must not answer this call any more: others have gone on.
+            replica.call = os.urandom(CALL_BYTES) + replica.call[CALL_BYTES:]
+            self._write(name)
+        replica.client, replica.heard_s = client, _now_s()
+        return replica
+
+    async def _find_silent(self) -> None:
+        """Find replicas that hang or are stopped. One that has ended has closed its connection."""
+        timeout_s, checked_s = self._options.heartbeat_timeout_ms / 1000, _now_s()
+        while True:
+            await asyncio.sleep(CHECK_S)
+            now_s = _now_s()
+            was_stopped, checked_s = now_s - checked_s > CHECK_S + timeout_s / 2, now_s
+            for name, replica in self._replicas.items():
+                if was_stopped:  # this process, so it has to listen first
+                    replica.heard_s = now_s
+                elif now_s - replica.heard_s > timeout_s and not replica.is_silent:
+                    replica.is_silent = True
+                    self._write(name)
+
+    def _write(self, name: str) -> None:
+        self._unwritten.add(name)
+        self._has_unwritten.set()
+
+
+class _LocalReplica:
+    """A replica on this host."""
+
+    def __init__(self) -> None:
+        self.client: ClientConnection | None = None
+        self.heard_s = 0.0
+        self.is_silent = False
+        self.call = b""
+        """Its last call, as in its key."""
+        self.waiting: LighthouseCall | None = None
+        """That call, until it is answered."""
+        self.report: asyncio.Task[None] | None = None
+
+    def stop_waiting(self) -> None:
+        self.waiting = None
+        if self.report is not None:
+            self.report.cancel()
+
+
+async def _until_one_ends(*parts: Coroutine[Any, Any, None]) -> None:
+    """Run all of them until the first one ends, and raise its error."""
+    tasks = [asyncio.ensure_future(part) for part in parts]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _lost(lease: AsyncKeptLease) -> None:
+    await lease.lost.wait()
+    raise LockLost("the cluster did not answer in time")
+
+
+def _place() -> str:
+    """Where a process id means one process: this machine since it was started, and this container. Empty if unknown."""
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{gethostname()} {boot_id} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return ""
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except OSError:
+        pass  # it belongs to another user
+    return True
+
+
+def _now_ms() -> Milliseconds:
+    return round(_now_s() * 1000)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
