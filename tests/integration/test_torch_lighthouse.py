@@ -56,10 +56,10 @@ class Replica:
             if not self.is_frozen:
                 beat.future(b"\x0a" + sized(self.name.encode()))
 
-    def join(self):
+    def join(self, timeout_s=TIMEOUT_S):
         self.step += 1
         call = self._channel.unary_unary(f"{SERVICE}/Quorum")
-        return call.future(b"\x0a" + sized(member(self.name, self.step)), timeout=TIMEOUT_S)
+        return call.future(b"\x0a" + sized(member(self.name, self.step)), timeout=timeout_s)
 
     def stop(self):
         self._stopped.set()
@@ -170,6 +170,12 @@ def test_nobody_waits_for_a_killed_lighthouse_once_its_host_has_another(host, he
     call = second.join()
     _, third = host("c", **options)
     assert third.join().result() == call.result()
+
+
+def test_the_error_of_a_timeout_names_who_is_missing(host):
+    (_, first), _ = host("a"), host("b")
+    # On a busy machine the client's own timer may be faster.
+    wait_until(lambda: "came: a; missing: b" in first.join(timeout_s=1).exception().details(), "the names")
 
 
 def test_hosts_with_other_options_are_refused(host):

@@ -102,7 +102,8 @@ ACTIONS = {
 VERB = Verb(
     description=(
         "The runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, "
-        "and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). list prints them, "
+        "and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). list prints those that "
+        "the user may read, "
         "with PREFIX only those whose ids start with it. show prints who takes part, who is missing, "
         "and why the round began. close ends a run: the agents of torchrun stop their workers and log the reason with "
         "the user and the host; others get lock_lost with it, from a write at once, from a wait within the run's ttl. "

@@ -81,7 +81,8 @@ VERB = Verb(
         "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the "
         "loopback interface, and meets the others in the cluster. COMMAND gets its address in TORCHFT_LIGHTHOUSE, "
         "and its exit code is returned. Without COMMAND it prints the address, and serves until Ctrl-C or SIGTERM. "
-        "The options are torchft's. Hosts whose options differ from those of the job are refused."
+        "The options are torchft's. Hosts whose options differ from those of the job are refused. "
+        "If the job is closed, or is finished while this host is cut off, COMMAND is stopped and the exit code is 1."
     ),
     examples=(
         (

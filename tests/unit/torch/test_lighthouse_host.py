@@ -62,7 +62,7 @@ class Host:
 
         request = b"\x0a" + sized(b"\x0a" + sized(self.name.encode()) + b"\x30\x01" * shrink_only)
         call = SimpleNamespace(client=self, path=QUORUM, request=request, timeout_s=timeout_s, answer=answer)
-        call.fail = lambda failure: result.set_result(failure.message)
+        call.fail = lambda failure: result.set_result(failure[1])
         self.lighthouse.on_call(call)
         return result
 
@@ -253,7 +253,9 @@ def test_a_host_that_returns_while_the_others_finish_waits_for_the_outcome(run, 
         await asyncio.sleep(20)
         assert not call.done() and not c.task.done()
         if last == "trains on":
-            await asyncio.gather(c.join(), call)
+            while not call.done():
+                await c.join()
+                await asyncio.sleep(1)
         else:
             await c.stop(succeeded=last == "finishes")
             with pytest.raises(LockLost, match="have finished it"):

@@ -33,6 +33,7 @@ CLOSED_TTL_S: Final = 600.0  # of the key below CLOSED_PREFIX
 RECORD_TTL_S: Final = 86_400.0  # a participant that was cut off for up to a day learns what has happened
 REASON_TIMEOUT_S: Final = 2.0
 REASON: Final = "reason"  # in the details of LockLost, if somebody has closed the round
+_OLD_CLIENT: Final = "a client of version 0.3.2 or older, whose reason this user may not read"
 
 
 class RoundIncarnation(NamedTuple):
@@ -95,6 +96,9 @@ class Round(Remade):
         """The error for a participant whose incarnation has ended. It contains the reason if somebody has closed it."""
         try:
             reason = await self.closed_because()
+        except PermissionDenied as error:
+            text = f"the round has ended: its lease has expired, or it was closed by {_OLD_CLIENT}: {error.message}"
+            return LockLost(text, may_have_happened=may_have_happened)
         except RaftKVError as error:
             text = f"the round has ended for this participant, and whether it was closed is unknown: {error.message}"
             return LockLost(text, may_have_happened=may_have_happened)
@@ -116,7 +120,7 @@ class Round(Remade):
         except PermissionDenied:
             # A lease that ends while it is still valid has not expired: somebody has revoked it.
             if not await self._goes_on(current) and current.lease.valid_for > 0:
-                return f"closed by a client of version 0.3.2 or older, whose reason in {CLOSED_PREFIX.decode()} this user may not read"
+                return f"closed by {_OLD_CLIENT}"
             raise
         token, _, reason = (b"" if closed is None else closed.value).partition(b" ")
         return reason.decode(errors="replace") if token == b"%d" % current.token else ""
@@ -190,9 +194,8 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     if not await record_close(kv, closed_key(prefix, token), reason.encode(), unchanged):
         return await close_round(kv, prefix, reason)  # it has expired meanwhile, and may have begun again
     with suppress(PermissionDenied):
-        await record_close(
-            kv, _old_closed_key(prefix), b"%d %s" % (token, reason.encode()), unchanged, ttl_s=CLOSED_TTL_S
-        )
+        value = b"%d %s" % (token, reason.encode())
+        await record_close(kv, _old_closed_key(prefix), value, unchanged, ttl_s=CLOSED_TTL_S)
     with suppress(LeaseNotFound):  # it has expired meanwhile
         await kv.lease_revoke(life.lease)
     return True

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client.recipes.rendezvous.round import PREFIX, Round
+from raftkv.client.recipes.rendezvous.round import Round
 from raftkv.errors import LockLost
 
 
@@ -18,7 +18,7 @@ class Leases:
 
     async def get_kv(self, key, **_options):
         await asyncio.sleep(0)
-        return SimpleNamespace(create_revision=self.token) if key.startswith(PREFIX) else None
+        return SimpleNamespace(create_revision=self.token) if key.endswith(b"/life") else None
 
     def lease(self, _ttl, shared_id):
         return Lease(self, shared_id)
