@@ -81,13 +81,13 @@ class Job:
         if not isinstance(found, Quorum):
             assert not (last and last <= joined), "all members of the last quorum wait"
             assert set(found.missing).isdisjoint(joined - last)
-            is_shrinking = any(self.waiting[name][2] for name in joined)
+            is_shrinking = bool(last) and any(self.waiting[name][2] for name in joined)
             assert is_shrinking or len(joined) < OPTIONS.min_replicas or joined != set(self.keys), "all replicas wait"
             return
         members = set(found.calls)
         assert members, "a quorum answers somebody"
         assert all(self.waiting[name][0] == call for name, call in found.calls.items()), "each call is answered once"
-        is_shrinking = any(self.waiting[name][2] for name in joined)
+        is_shrinking = bool(last) and any(self.waiting[name][2] for name in joined)
         assert members == (joined & last if is_shrinking else joined)
         if not (last and last <= joined):
             assert len(joined) >= OPTIONS.min_replicas and 2 * len(joined) > len(self.keys)

@@ -265,6 +265,7 @@ def test_a_host_that_returns_while_the_others_finish_waits_for_the_outcome(run, 
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("end", ["closed", "finished"])
 def test_a_job_ends_for_good_with_a_fault_at_each_request_of_a_host(run, fault, end):
