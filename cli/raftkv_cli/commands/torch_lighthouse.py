@@ -32,7 +32,9 @@ def run(call: Call) -> int:
         code = exit_codes.OK
         if call.rest:
             environment = {"TORCHFT_LIGHTHOUSE": lighthouse.address()}
-            code = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call)).code
+            code, stopped_by = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call))
+            # A command that exits with 0 after a signal was interrupted, and other hosts may continue its job.
+            lighthouse.shutdown(succeeded=code == exit_codes.OK and not stopped_by)
         else:
             print(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}", flush=True)
             try:
@@ -72,14 +74,15 @@ VERB = Verb(
     options=(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID"),
         *NUMBERS,
-        grace_option("the job is closed"),
+        grace_option("the job has ended"),
         LEFTOVERS,
     ),
     description=(
         "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the "
         "loopback interface, and meets the others in the cluster. COMMAND gets its address in TORCHFT_LIGHTHOUSE, "
         "and its exit code is returned. Without COMMAND it prints the address, and serves until Ctrl-C or SIGTERM. "
-        "The options are torchft's. Hosts whose options differ from those of the job are refused."
+        "The options are torchft's. Hosts whose options differ from those of the job are refused. "
+        "If the job is closed, or is finished while this host is cut off, COMMAND is stopped and the exit code is 1."
     ),
     examples=(
         (
