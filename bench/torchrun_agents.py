@@ -2,14 +2,17 @@
 
     python bench/torchrun_agents.py [--nodes 1024] [--members 3] [--idle 60]
 
-The agents are those of the backend, each with a client of its own, in this one process and without torch. They make the
+The agents are those of the backend, each with a client of its own, in a few processes and without torch. They make the
 requests with which torch's agents assign ranks. A real cluster runs on the same machine.
 """
 
 import argparse
 import asyncio
+import multiprocessing
+import os
 import resource
 import time
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
 import raftkv
@@ -17,6 +20,10 @@ from raftkv.client.recipes.rendezvous.torchrun.agent import Agent
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.errors import LockLost
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+
+RUN = "large"
+PROCESSES = 16
+"""Each client has a thread that renews its lease, and a thousand threads in one process wait for each other."""
 
 
 async def start_workers(agent: Agent) -> int:
@@ -52,34 +59,56 @@ def disk_writes(cluster: Cluster) -> int:
     return max(int(text.partition("\nwrite_bytes: ")[2].split()[0]) for text in texts)
 
 
-async def measure(cluster: Cluster, nodes: int, idle_s: float) -> None:
-    clients = [await raftkv.connect(cluster.endpoints, timeout=30).__aenter__() for _ in range(nodes + 1)]
-    names = [f"gpu-node-{number:04}.cluster.example.com" for number in range(nodes + 1)]
-    *agents, spare = (
-        Agent(kv, Settings("large", nodes, nodes, name, is_spare=True), lambda line: None)
-        for kv, name in zip(clients, names, strict=True)
-    )
+async def take_part(endpoints: str, nodes: int, numbers: range, step: Barrier) -> None:
+    """The agents with these numbers. The last of all is a spare. Each `step` is one of all processes together."""
+    clients = {number: await raftkv.connect(endpoints, timeout=30).__aenter__() for number in numbers}
+    settings = Settings(RUN, nodes, nodes, "", is_spare=True)
+    agents = {
+        number: Agent(kv, settings._replace(address=f"gpu-node-{number:04}.cluster.example.com"), lambda line: None)
+        for number, kv in clients.items()
+    }
+    spare = agents.pop(nodes, None)
+    await asyncio.to_thread(step.wait)
+    assert set(await asyncio.gather(*map(start_workers, agents.values()))) == {nodes}
+    await asyncio.to_thread(step.wait)
+    waiting = [asyncio.ensure_future(start_workers(spare))] if spare else []
+    await asyncio.to_thread(step.wait)
+    if agents.pop(0, None):
+        await clients[0].close()  # its lease expires
+    assert set(await asyncio.gather(*waiting, *map(restart, agents.values()))) == {nodes}
+    await asyncio.to_thread(step.wait)
+    await asyncio.to_thread(step.wait)
+    assert not any(agent.is_round_over for agent in agents.values())
+    await asyncio.to_thread(step.wait)
+    os._exit(0)
+
+
+def measure(cluster: Cluster, nodes: int, idle_s: float) -> None:
+    processes = min(PROCESSES, nodes // 2)
+    forks = multiprocessing.get_context("fork")
+    step = forks.Barrier(processes + 1, timeout=idle_s + 120)
+    for first in range(processes):
+        part = (cluster.endpoints, nodes, range(first, nodes + 1, processes), step)
+        forks.Process(target=lambda part=part: asyncio.run(take_part(*part)), daemon=True).start()
+    step.wait()
     began = time.monotonic()
-    assert set(await asyncio.gather(*map(start_workers, agents))) == {nodes}
+    step.wait()
     print(f"{nodes} agents have their ranks after {time.monotonic() - began:.1f} s")
-    waiting = asyncio.ensure_future(start_workers(spare))
-    await asyncio.sleep(3)
-
-    lost = agents.pop(0)
-    await clients[0].lease_revoke(int(lost.round.ids[lost.rank], 16) if lost.round else 0)  # as when it expires
-    await clients[0].close()
-    began = time.monotonic()
-    assert set(await asyncio.gather(waiting, *map(restart, agents))) == {nodes}
-    print(f"and again {time.monotonic() - began:.1f} s after rank 0 counts as lost")
-
-    await asyncio.sleep(10)
-    revision, written = (await clients[1].range("any")).revision, disk_writes(cluster)
-    await asyncio.sleep(idle_s)
-    revisions, written = (await clients[1].range("any")).revision - revision, disk_writes(cluster) - written
-    assert not any(agent.is_round_over for agent in agents)
+    time.sleep(3)
+    with raftkv.Client(cluster.endpoints) as kv:
+        with kv.watch(prefix=f"rdzv/{RUN}.nodes/", only="delete") as deletions:
+            step.wait()
+            next(iter(deletions))
+        began = time.monotonic()
+        step.wait()
+        print(f"and again {time.monotonic() - began:.1f} s after rank 0 counts as lost")
+        time.sleep(min(idle_s, 40))  # the stores of the first round expire
+        revision, written = kv.range("any").revision, disk_writes(cluster)
+        time.sleep(idle_s)
+        revisions, written = kv.range("any").revision - revision, disk_writes(cluster) - written
+    step.wait()
+    step.wait()
     print(f"{idle_s:g} idle seconds: {revisions} revisions; a member has written {written / 2**20:.2f} MiB to its disk")
-    await asyncio.gather(*(agent.leave() for agent in [lost, spare, *agents]))
-    await asyncio.gather(*(kv.close() for kv in clients))
 
 
 def main() -> None:
@@ -92,7 +121,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with Cluster(ClusterOptions(size=options.members)) as cluster:
         cluster.start()
-        asyncio.run(measure(cluster, options.nodes, options.idle))
+        measure(cluster, options.nodes, options.idle)
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ import runpy
 import signal
 import subprocess
 import sys
+import time
 import traceback
-from datetime import datetime, timedelta
 from itertools import zip_longest
 from multiprocessing import forkserver
 
@@ -133,7 +133,7 @@ def _run(namespace, log, words, environment):
     sys.stdout.reconfigure(line_buffering=True)
     faulthandler.register(signal.SIGUSR1, file=2)
     if "CLOCK_OFFSET_S" in environment:
-        _move_clock(timedelta(seconds=float(environment["CLOCK_OFFSET_S"])))
+        _move_clock(float(environment["CLOCK_OFFSET_S"]))
     interface = "lo" if namespace is None else "eth0"
     os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=interface, TORCH_CPP_LOG_LEVEL="ERROR", **environment)
     sys.argv = list(words)
@@ -155,18 +155,10 @@ def _run(namespace, log, words, environment):
     os._exit(code)
 
 
-def _move_clock(offset):
-    """Libfaketime breaks Python's sleep in some versions. So this changes what torch's rendezvous reads."""
-    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
-
-    from raftkv.torch import local_times
-
-    class Clock(datetime):
-        @classmethod
-        def now(cls, tz=None):
-            return datetime.now(tz) + offset
-
-    dynamic_rendezvous.datetime = local_times.datetime = Clock
+def _move_clock(offset_s):
+    """Libfaketime breaks Python's sleep in some versions. So this changes what Python's code reads."""
+    now = time.time
+    time.time = lambda: now() + offset_s
 
 
 def agent(site, host, run_id, *words, nodes="1", conf="", max_restarts=0, script=STEPS, **environment):

@@ -64,7 +64,7 @@ def test_an_outage(site, end, lost, outage_s):
 
 
 def test_clocks_that_are_a_minute_apart(site, end):
-    """No host counts as lost: torch would take a heartbeat of 15 s ago for that."""
+    """No host counts as lost: only the cluster measures the age of heartbeats."""
     clocks = ("-60", "0", "60")
     nodes = [start(site, host, "clocks", end, CLOCK_OFFSET_S=clock) for host, clock in zip(HOSTS, clocks, strict=True)]
     wait_for_group(nodes)

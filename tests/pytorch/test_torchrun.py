@@ -1,14 +1,16 @@
 """torchrun with the raftkv backend: the same command again, nodes that join and leave."""
 
 import os
-import pickle
 import re
 import signal
 import subprocess
+from unittest import mock
 
 import pytest
 
 import raftkv
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import finish, output_of
@@ -19,7 +21,7 @@ from .hosts import STEPS
 def agent(fork, shared_cluster):
     """Starts one torchrun with one worker. `address` is that of its host."""
 
-    def run(run_id, *words, nodes="1", conf="", options=(), address="127.0.0.1", endpoints="", **environment):
+    def start(run_id, *words, nodes="1", conf="", options=(), address="127.0.0.1", endpoints="", **environment):
         return fork(
             *("torchrun", "--rdzv-backend=raftkv"),
             *(f"--rdzv-endpoint={endpoints or shared_cluster.endpoints}", f"--nnodes={nodes}", "--nproc-per-node=1"),
@@ -30,7 +32,7 @@ def agent(fork, shared_cluster):
             **environment,
         )
 
-    return run
+    return start
 
 
 def wait_for(agent, text, deadline_s=90):
@@ -55,7 +57,7 @@ def test_the_same_command_runs_again_at_once_after_an_interrupt(agent, end):
 
 
 def test_a_second_job_under_the_same_id_is_refused_and_the_first_goes_on(agent, end):
-    first = agent("twice", end)
+    first = agent("twice", end, conf="keep_alive_interval=3")
     wait_for(first, "rank 0 of 1")
     assert "run 'twice' is already running on 127.0.0.1" in fails(agent("twice", end))
     end.touch()
@@ -63,7 +65,7 @@ def test_a_second_job_under_the_same_id_is_refused_and_the_first_goes_on(agent, 
 
 
 def test_a_node_joins_a_running_job(agent, end):
-    """The variable keeps torch's own store away, which the workers do not use in any case."""
+    """The variable is the advice for c10d, and does no harm."""
     conf = "last_call_timeout=1"
     first = agent("grows", end, nodes="1:2", conf=conf, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
     wait_for(first, "rank 0 of 1")
@@ -117,24 +119,44 @@ def test_a_run_of_two_nodes_starts_after_its_agents_were_killed(agent, end):
         assert "has finished" in finish(one)
 
 
-def test_a_closed_state_of_an_earlier_version_does_not_stop_a_new_run(shared_cluster):
-    """Such states have no lease and no number in front."""
-    from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
+def states(cluster, run_id):
+    with raftkv.Client(cluster.endpoints) as kv:
+        return [one.state for shown in run(show_run(blocking(kv), run_id)) for one in shown.participants]
 
-    from raftkv.torch.elastic import RaftKVBackend
 
-    old = _RendezvousState()
-    old.closed = True
-    with raftkv.Client(shared_cluster.endpoints) as kv:
-        kv.put("rdzv-state/old", pickle.dumps(old))
-        first, other = RaftKVBackend(kv, "old"), RaftKVBackend(kv, "old")
-        state, token = first.get_state()
-        assert not pickle.loads(state).closed
-        assert other.get_state()[0] == state
-        assert first.set_state(state, token)[2]
-        assert not other.set_state(state, token)[2], "only one of them starts the run"
-        assert other.get_state()[0] == state
-        first.close()
+def test_a_node_that_dies_while_ranks_are_assigned_uses_no_restart(agent, end, shared_cluster):
+    """The handler of rank 1 has joined, and its agent is gone before it says how many workers it has."""
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+    from raftkv.torch.elastic import create
+
+    first = agent("assigning", end, nodes="2")
+    lost = create(RendezvousParameters("raftkv", shared_cluster.endpoints, "assigning", 2, 2, local_addr="127.0.0.2"))
+    try:
+        with mock.patch.dict(os.environ):
+            assert lost.next_rendezvous().rank == 1
+    finally:
+        lost.leave()
+    wait_for(first, "joins again before it has started its workers")
+    end.touch()
+    for one in (first, agent("assigning", end, nodes="2")):
+        assert "has finished" in finish(one)
+
+
+def test_a_spare_ends_with_0_when_the_job_succeeds(agent, end, shared_cluster):
+    first = agent("unneeded", end)
+    wait_for(first, "rank 0 of 1")
+    spare = agent("unneeded", end, conf="spares=1")
+    wait_until(lambda: "spare" in states(shared_cluster, "unneeded"), "the spare", deadline_s=90)
+    end.touch()
+    finish(first)
+    assert "This node was not needed" in finish(spare)
+
+
+def test_a_failure_without_restarts_ends_the_job_on_all_nodes(agent, end, shared_cluster):
+    healthy, failing = agent("fails", end, nodes="2"), agent("fails", end, nodes="2", options=["missing.py"])
+    assert "missing.py" in fails(failing)
+    assert "run 'fails' has failed: workers failed on 127.0.0.1" in fails(healthy)
 
 
 @pytest.mark.long
@@ -154,15 +176,11 @@ def test_a_lost_node_of_a_job_of_fixed_size_is_replaced(agent, end):
 
 @pytest.mark.long
 def test_a_command_that_starts_while_the_last_run_ends_runs(agent, end, shared_cluster):
-    def nodes_too_many():
-        with raftkv.Client(shared_cluster.endpoints) as kv:
-            return pickle.loads(kv.get("rdzv-state/overlap").partition(b"\n")[2]).redundancy_list
-
     conf = "keep_alive_interval=60"  # so the second is not refused meanwhile
     first = agent("overlap", end, conf=conf)
     wait_for(first, "rank 0 of 1")
     second = agent("overlap", end, conf=conf)
-    wait_until(nodes_too_many, "the second agent to arrive", deadline_s=60)
+    wait_until(lambda: "spare" in states(shared_cluster, "overlap"), "the second agent to arrive", deadline_s=60)
     end.touch()
     assert "rank 0 has finished" in finish(first)
     assert "rank 0 has finished" in finish(second)
@@ -186,7 +204,7 @@ def test_a_spare_waits_for_a_place(agent, end):
     spare = agent("spares", end, conf="spares=1")
     with pytest.raises(subprocess.TimeoutExpired):
         spare.wait(20)  # longer than it takes to refuse one
-    assert "rank" not in output_of(spare)
+    assert "this node is rank" not in output_of(spare)
     first.terminate()
     wait_for(spare, "rank 0 of 1")
     end.touch()

@@ -6,7 +6,7 @@ from raftkv.client.recipes.rendezvous.model import TORCHFT, TORCHRUN, FoundRun, 
 from raftkv.client.recipes.rendezvous.round import round_prefix
 from raftkv.client.recipes.rendezvous.runs import find_runs, read_run, show_run
 from raftkv.client.recipes.rendezvous.torchft_quorum import job_prefix
-from raftkv.client.recipes.rendezvous.torchrun.view import STATE_PREFIX
+from raftkv.client.recipes.rendezvous.torchrun.records import STATE_PREFIX
 from raftkv.errors import KeyNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 

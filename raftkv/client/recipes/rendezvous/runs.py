@@ -2,8 +2,8 @@
 
 There are four kinds of runs. Each writes down what is shown here beside its own data:
 
-- torchrun: the key `rdzv-state/RUN`. Its first line is a TorchrunRecord. The rest is torch's pickled state, which this
-  module never loads. The rounds `RUN.agents` and `RUN.<16 hex digits>` belong to it.
+- torchrun: the key `rdzv-state/RUN`, and those of torchrun/records.py. The rounds `RUN.<16 hex digits>` belong to it,
+  and with agents up to version 0.3.2 also `RUN.agents`.
 - init method (`raftkv://`): while the ranks meet, the round `RUN` names the attempt, and the ranks are in the round
   `RUN.ATTEMPT.meeting` (torch/meeting.py). After that they are in the key `ranks` of the round `RUN.<16 hex digits>`.
 - torchft: the round `RUN.torchft` (torchft_quorum.py).
@@ -45,7 +45,8 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     next_quorum,
     read_member,
 )
-from raftkv.client.recipes.rendezvous.torchrun.view import STATE_PREFIX, close_torchrun, read_torchrun
+from raftkv.client.recipes.rendezvous.torchrun.records import STATE_PREFIX, RunKeys
+from raftkv.client.recipes.rendezvous.torchrun.view import close_torchrun, read_torchrun
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, PermissionDenied, Unsupported
@@ -142,7 +143,8 @@ async def _find_run(kv: ClientOperations, run: str) -> list[FoundRun]:
     except PermissionDenied:
         # Only torchrun needs a right to the state. Its other keys tell whether this is one of its jobs.
         found = await _find(kv, [], rounds)
-        if any(one.run == _as_round(run) + _AGENTS for one in found):
+        nodes = await kv.range(prefix=RunKeys(run).of_all_generations, count_only=True)
+        if nodes.count or any(one.run == _as_round(run) + _AGENTS for one in found):
             raise
     return [one for one in found if one.run == run]
 

@@ -31,7 +31,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
 from raftkv.common.printable import printable
-from raftkv.errors import RaftKVError
+from raftkv.errors import Compacted, LeaseNotFound, RaftKVError, WatchCompacted
 
 FIRST_REPORT_S: Final = 5.0
 REPORT_EVERY_S: Final = 30.0
@@ -40,6 +40,9 @@ LOOK_EVERY_S: Final = 1.0
 SHORT_REQUEST_S: Final = 5.0
 EXPIRY_S: Final = 2.0
 """From the end of a lease until every agent has the record that follows from it."""
+
+_REPAIRED: Final = (LeaseNotFound, Compacted, WatchCompacted)
+"""After these errors the agent takes a new lease, or reads again."""
 
 T = TypeVar("T")
 
@@ -156,7 +159,7 @@ class Agent:
                 if run.state == RUNNING:
                     return run
                 self._become(round=run.round)  # that round was over before this node saw it
-            if trouble is not None and not is_temporary(trouble):
+            if trouble is not None and not (is_temporary(trouble) or isinstance(trouble, _REPAIRED)):
                 raise trouble
             self._log_trouble("this node waits for the cluster")
             if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:

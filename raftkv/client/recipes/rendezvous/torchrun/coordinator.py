@@ -128,10 +128,8 @@ class Coordinator:
             prefix = keys.of_generation(run.generation)
             operations.append(Delete(prefix, prefix_range_end(prefix)))
         operations += [Put(keys.record, later.pack(), lease=lease_id), Get(keys.record)]
-        is_written = await self._record.write(
-            *operations, conditions=[self._in_office], ends_work=later.state != RUNNING
-        )
-        if is_written and run.round and later.round != run.round:
+        written = await self._record.write(*operations, conditions=[self._in_office], ends_work=later.state != RUNNING)
+        if written is not None and run.round and later.round != run.round:
             await self._record.revoke(keys.workers_lease(run))
 
     async def _write_note(self, note: str) -> bool:

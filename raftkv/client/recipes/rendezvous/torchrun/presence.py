@@ -7,11 +7,11 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S
-from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, Node, draw_id
+from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, WORKING, Node, draw_id, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, cancel, first_of
 from raftkv.client.results import KeyValue
@@ -109,34 +109,42 @@ class Presence:
         self._on_trouble(Unreachable(f"no heartbeat has reached the cluster for {ttl_s:g} s"))
 
     async def _keep_keys(self, lease: "AsyncKeptLease") -> None:
-        """Write the node's key or the coordinator's if one is due. Otherwise wait until that may have changed."""
+        """See that the node's key and the coordinator's exist, and wait until that may have changed."""
         await self._changes.until(self._wanted)
-        node, run, keys = self._wanted(), self._record.run, self._record.keys
-        assert node is not None and run is not None, "it has entered a generation"
-        own_key, office_key = keys.nodes(run.generation) + node.id.encode(), keys.coordinator(run.generation)
-        own, office = (found.kvs for found in await read(self._kv, Get(own_key), Get(office_key)))
-        self._office = office[0] if office and office[0].lease == lease.id else None
-        if not own and self._written_in == run.generation:
-            self._returned_at, self._written_in = monotonic(), 0
-        if node != self._wanted() or self._record.run is not run:
+        run, keys = self._record.run, self._record.keys
+        assert run is not None, "it has entered a generation"
+        own_key, office_key = keys.nodes(run.generation) + f"{lease.id:x}".encode(), keys.coordinator(run.generation)
+        take_over = self._kv.txn().if_(missing(office_key)).then(Put(office_key, "", lease=lease.id))
+        stored, office = None, []
+        if self.published is None and self._written_in == run.generation:
+            own, office = (found.kvs for found in await read(self._kv, Get(own_key), Get(office_key)))
+            stored = unpack_node(own[0].value) if own else None
+            if stored is None:
+                self._returned_at = monotonic()
+        node = self._wanted()
+        if node is None or self._has_left(run.generation):
             return
-        if not own or own[0].value != node.pack():
+        if not _stands_for(stored, node):
             put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
             before, self.attempted = self.attempted, node
-            if not await self._record.write(put, ends_work=node.state != READY):
+            done = await self._record.write(put, take_over, Get(office_key), ends_work=node.state != READY)
+            if done is None:
                 self.attempted = before
-            return
-        self.published, self._written_in = node, run.generation
+                return
+            stored, office = node, done.kvs
+        elif not office:
+            done_too = await reserve.commit(self._kv, self._kv.txn().then(take_over, Get(office_key)), ends_work=True)
+            office = ranges_of(done_too)[0].kvs
+        self._office = office[0] if office[0].lease == lease.id else None
+        self.published, self._written_in, self._is_in_touch = stored, run.generation, True
         self._changes.notify()
-        if not office:
-            take_over = self._kv.txn().if_(missing(office_key)).then(Put(office_key, "", lease=lease.id))
-            await reserve.commit(self._kv, take_over, ends_work=True)
-            return
-        self._is_in_touch = True
-        await first_of(
-            wait_keys(self._kv, [own_key, office_key], deadline=Deadline(None), until="deleted", any=True),
-            self._changes.until(lambda: self._wanted() != self.published or self._has_left(run.generation)),
-        )
+
+        def is_outdated() -> bool:
+            return not _stands_for(self.published, self._wanted()) or self._has_left(run.generation)
+
+        deleted = wait_keys(self._kv, [own_key, office_key], deadline=Deadline(None), until="deleted", any=True)
+        if await first_of(deleted, self._changes.until(is_outdated)):
+            self.published = None
 
     def _has_left(self, generation: int) -> bool:
         return self._record.end is not None or self._record.run is None or self._record.run.generation != generation
@@ -157,3 +165,10 @@ class Presence:
             self._repeat(lambda: coordinator.run(run.generation)),
             self._changes.until(lambda: is_over() or self._has_left(run.generation)),
         )
+
+
+def _stands_for(stored: Node | None, node: Node | None) -> bool:
+    """Whether the key says all that the others need. That a node works in its round goes without saying."""
+    if stored is None or node is None:
+        return False
+    return stored == node or (stored.state == READY and node.state == WORKING and stored.round < node.round)

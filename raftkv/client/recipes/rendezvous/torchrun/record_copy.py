@@ -1,7 +1,8 @@
 """An agent's copy of the record of its run, and how a generation begins and ends for that agent."""
 
+import asyncio
 from contextlib import suppress
-from typing import Final, NamedTuple, Sequence
+from typing import Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
@@ -11,12 +12,14 @@ from raftkv.client.recipes.rendezvous.torchrun.older import PICKLE_START, Torchr
 from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, Run, RunKeys, draw_id, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes
-from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Get, ModRevision, Operation, Put
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Compare, Get, ModRevision, Operation, Put, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import LeaseExists, RaftKVError, WatchCompacted
 
 REVOKE_S: Final = 5.0
+SPREAD_S: Final = 0.001
+"""For each node. Agents that start together wait for a random part of that, so that few try to begin the run."""
 
 
 class Refused(Exception):
@@ -49,12 +52,17 @@ class RecordCopy:
 
     async def enter(self) -> Run:
         """Enter the present generation, or begin one. It is safe to repeat after an error. Raises Refused."""
+        spread_s = min(self._settings.size_min * SPREAD_S, 1.0)
         while True:
             found = await self._kv.range(self.keys.record)
             entry = found.kvs[0] if found.kvs else None
             run = None if entry is None else unpack_run(entry.value)
             if entry is None or run is None or run.has_ended:
-                await self._begin(entry, run)
+                if spread_s:
+                    await asyncio.sleep(spread_s * (draw_id() % 1000) / 1000)
+                    spread_s = 0
+                else:
+                    await self._begin(entry, run)
                 continue
             if self._candidate not in (0, run.generation):
                 await self.revoke(self._candidate)
@@ -120,17 +128,20 @@ class RecordCopy:
         self._on_read(found.kvs, found.revision, updates)
         return found.revision
 
-    async def write(self, *operations: Operation, conditions: Sequence[Compare] = (), ends_work: bool) -> bool:
-        """Carry out the operations if the copy is current. Otherwise bring it up to date, and return False.
+    async def write(
+        self, *operations: Operation | Txn[Any], conditions: Sequence[Compare] = (), ends_work: bool
+    ) -> RangeResult | None:
+        """Carry out the operations if the copy is current, and return the answer to the last, which is a Get.
 
-        Operations that change the record end with a Get of it, which becomes the copy.
+        Otherwise bring the copy up to date, and return None. A Get of the record becomes the copy, too.
         """
-        updates, read = self._updates, Get(self.keys.record)
+        updates = self._updates
         txn = self._kv.txn().if_(ModRevision(self.keys.record) == self._mod_revision, *conditions)
-        done = await reserve.commit(self._kv, txn.then(*operations).else_(read), ends_work=ends_work)
-        for found in ranges_of(done):
+        done = await reserve.commit(self._kv, txn.then(*operations).else_(Get(self.keys.record)), ends_work=ends_work)
+        (found,) = ranges_of(done)
+        if not done.succeeded or found.kvs[0].key == self.keys.record:
             self._on_read(found.kvs, done.revision, updates)
-        return done.succeeded
+        return found if done.succeeded else None
 
     async def revoke(self, lease_id: int) -> None:
         """End a lease that is not needed any more. If that fails, it expires."""

@@ -149,9 +149,10 @@ class RunKeys:
     def __init__(self, run_id: str) -> None:
         self.record = STATE_PREFIX + run_id.encode()
         self._name = run_id.replace("/", "_")
+        self.of_all_generations = PREFIX + f"{self._name}.nodes/g".encode()
 
     def of_generation(self, generation: int) -> bytes:
-        return PREFIX + f"{self._name}.nodes/g{generation:x}/".encode()
+        return self.of_all_generations + b"%x/" % generation
 
     def nodes(self, generation: int) -> bytes:
         return self.of_generation(generation) + b"n/"

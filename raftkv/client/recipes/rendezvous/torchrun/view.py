@@ -9,7 +9,6 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     CLOSED,
     ENDED,
     RUNNING,
-    STATE_PREFIX,
     WAITING,
     Run,
     RunKeys,
@@ -20,8 +19,6 @@ from raftkv.client.recipes.rendezvous.torchrun.rules import Census
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import ModRevision, Put
 from raftkv.errors import LeaseNotFound
-
-__all__ = ["STATE_PREFIX", "close_torchrun", "read_torchrun"]
 
 
 async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:

@@ -1,10 +1,11 @@
 import asyncio
-import os
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.client.process import clock
+from raftkv.client.recipes.rendezvous.torchrun import agent
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import Fault, World, _Loop
 
@@ -14,8 +15,7 @@ def in_virtual_time(monkeypatch):
     """Runs `scenario(world)` without a fault. Process ids are 1."""
     cluster = new_cluster(monkeypatch, Random(1))
     monkeypatch.setattr(clock.source, "sleep_async", asyncio.sleep)
-    monkeypatch.setattr("raftkv.client.recipes.rendezvous.torchrun.agent.os", type(os)("os"))
-    monkeypatch.setattr("raftkv.client.recipes.rendezvous.torchrun.agent.os.getpid", lambda: 1, raising=False)
+    monkeypatch.setattr(agent, "os", SimpleNamespace(getpid=lambda: 1))
 
     def run(scenario):
         async def main():
@@ -26,3 +26,10 @@ def in_virtual_time(monkeypatch):
             cluster.close()
 
     return run
+
+
+@pytest.fixture(autouse=True)
+def long_steps(monkeypatch):
+    """While a watch is open, the cluster in memory looks at it every millisecond, which takes most of the time."""
+    monkeypatch.setattr("raftkv.testing.cluster.POLL_S", 0.1)
+    monkeypatch.setattr("raftkv.testing.cluster.ROUND_STEPS", 0)
