@@ -107,8 +107,8 @@ VERB = Verb(
         "with PREFIX only those whose ids start with it. show prints who takes part, who is missing, "
         "and why the round began. close ends a run: the agents of torchrun stop their workers and log the reason with "
         "the user and the host; others get lock_lost with it, from a write at once, from a wait within the run's ttl. "
-        "A run is waiting for participants, running or open (a store), ended, closed by close, or gone: "
-        "its lease was not renewed for half of its ttl, and its keys are deleted soon. Exit code 3: no such run."
+        "A run is waiting for participants, running or open (a store), ended, failed, closed by close, or gone: "
+        "none of its participants is heard any more, and its keys expire. Exit code 3: no such run."
     ),
     actions=ACTIONS,
     arguments=(

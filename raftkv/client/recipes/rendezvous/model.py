@@ -22,7 +22,7 @@ class Participant(NamedTuple):
     name: str
     """Host and process id, or the id and the address of a replica; empty: unknown."""
     state: str
-    """present, waiting, spare or missing."""
+    """present, waiting, spare or missing; a node also stopping (its workers) or finished."""
 
 
 class RendezvousRun(NamedTuple):
@@ -33,9 +33,7 @@ class RendezvousRun(NamedTuple):
     round: int
     """Of torchft: the number of the last quorum."""
     state: str
-    """waiting, running, ended, closed, open (a store), or gone: no participant keeps it alive, so its keys are deleted
-    soon.
-    """
+    """waiting, running, ended, failed, closed, open (a store), or gone: no participant keeps it alive."""
     size_min: int
     """How many participants it needs; 0: unknown."""
     size_max: int

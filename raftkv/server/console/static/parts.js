@@ -52,6 +52,8 @@ const LOOKS = {
   present: ["check", "good"],
   missing: ["warning", "critical"],
   spare: ["ring", "quiet"],
+  stopping: ["clock", "warning"],
+  finished: ["check", "quiet"],
   waiting: ["clock", "warning"],
   failed: ["cross", "critical"],
   timed_out: ["cross", "critical"],
