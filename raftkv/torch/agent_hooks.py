@@ -2,12 +2,14 @@
 
 - An error while the agents assign ranks ends the agent, also if a node was lost just then and restarts are left.
 - `shutdown` is called after success and after failure alike, and not after a signal.
-- The wait for the other nodes at the end swallows every error, so a node that was replaced reports success.
+- A node whose workers have succeeded reports success, also if the others have to start again, or have replaced it.
+- Workers that are stopped have 30 s to end, also if another group is about to start.
 - A spare that was never needed ends with an AttributeError (pytorch#194710).
 
-So three methods of the agent's class are wrapped. With a handler of another backend, they do what they did before.
+So some methods of the agent's class are wrapped. With a handler of another backend, they do what they did before.
 """
 
+import signal
 from functools import wraps
 from typing import Any, Callable, Final
 
@@ -40,15 +42,40 @@ def _rendezvous(handler: RaftKVRendezvousHandler, agent: Any, rendezvous: Callab
     handler.in_a_whole_round(rendezvous)
 
 
+class _JoinAgain(Exception):
+    """Leads from the end of the agent's loop back to its start."""
+
+
+def _invoke_run(handler: RaftKVRendezvousHandler, agent: Any, invoke_run: Callable[[], Any]) -> Any:
+    while True:
+        try:
+            return invoke_run()
+        except _JoinAgain:
+            agent._stop_workers(agent._worker_group)
+
+
 def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], Any]) -> None:
     agent._in_exit_barrier = True  # torch's health check must not take the wait for a hang
     try:
-        handler.finish(agent._exit_barrier_timeout)
+        if not handler.finish(agent._exit_barrier_timeout):
+            raise _JoinAgain
     finally:
         agent._in_exit_barrier = False
 
 
-_HOOKS: Final[dict[str, Callable[..., Any]]] = {"run": _run, "_rendezvous": _rendezvous, "_exit_barrier": _exit_barrier}
+def _restart_workers(handler: RaftKVRendezvousHandler, agent: Any, restart_workers: Callable[[], Any]) -> None:
+    if handler.must_stop_now:
+        agent._shutdown(signal.SIGKILL)
+    restart_workers()
+
+
+_HOOKS: Final[dict[str, Callable[..., Any]]] = {
+    "run": _run,
+    "_invoke_run": _invoke_run,
+    "_rendezvous": _rendezvous,
+    "_exit_barrier": _exit_barrier,
+    "_restart_workers": _restart_workers,
+}
 
 
 def install() -> None:

@@ -3,8 +3,10 @@
 With `etcd://` before the endpoints, the same runs on an etcd cluster.
 """
 
+import os
 import socket
 import threading
+from contextlib import suppress
 from typing import Callable, Final
 from weakref import WeakSet
 
@@ -35,12 +37,32 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
         log(f"{WHERE}: {printable(', '.join(conf.unused))}: not used; the options are {', '.join(known_options())}")
     if params.run_id == NO_RUN_ID and params.max_nodes > 1:
         log("this job has no --rdzv-id, so any other job without one on this cluster joins it: give each job its own")
+    if conf.is_on_etcd:
+        _start_grpc_for_forks()
     try:
         handler = RaftKVRendezvousHandler(Client(endpoints, **conf.client), conf)
     except RaftKVError as error:
         raise RendezvousStateError(f"{NAME} rendezvous: {error}") from error
     _handlers.add(handler)
     return handler
+
+
+def _start_grpc_for_forks() -> None:
+    """gRPC's fork handlers crash the child if a stream is open, as the agent's are when it forks its workers.
+
+    It reads this setting once. So the variable is removed again, and programs that the agent starts do not inherit it.
+    """
+    name = "GRPC_ENABLE_FORK_SUPPORT"
+    if name in os.environ:
+        return
+    os.environ[name] = "0"
+    try:
+        with suppress(ImportError):  # the client says what to install
+            import grpc
+
+            grpc.insecure_channel("127.0.0.1:0").close()  # without a call it does not connect
+    finally:
+        del os.environ[name]
 
 
 def _end_interrupted() -> None:

@@ -169,13 +169,20 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         with self._as_torch_errors():
             run(close_torchrun(blocking(self._client), self.get_run_id(), reason))
 
-    def finish(self, timeout: float) -> None:
+    @property
+    def must_stop_now(self) -> bool:
+        """Whether the workers get no time to end by themselves."""
+        return self._agent.must_stop_now
+
+    def finish(self, timeout: float) -> bool:
         """The workers have succeeded: wait for so many seconds at most until those of the other nodes have.
 
-        Raises RendezvousClosedError if the run was closed, or has gone on without this node.
+        Returns False if they have to start again with the others. Raises RendezvousClosedError if the run has ended
+        without them.
         """
+        self._has_workers = False
         with self._as_torch_errors():
-            self._call(lambda: self._agent.finish(timeout))
+            return self._call(lambda: self._agent.finish(timeout))
 
     def give_up(self) -> None:
         """The workers have failed or could not start, and are not restarted."""

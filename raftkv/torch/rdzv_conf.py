@@ -12,9 +12,9 @@ WHERE: Final = "--rdzv-conf"
 CLOSE_S: Final = 30.0
 _OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "master", "user", "password")
 _TORCH: Final = ("join_timeout", "last_call_timeout", "close_timeout", "keep_alive_interval", "keep_alive_max_attempt")
-_ALWAYS_THERE: Final = "timeout"  # torch adds it for its backend `static`
+_ALWAYS_THERE: Final = ("timeout", "900")  # torch adds it for its backend `static`
 _FLAGS: Final = ("0", "1", "true", "false", "yes", "no")
-_TLS_SCHEMES: Final = ("https://", "etcds://")
+_TLS_SCHEMES: Final = ("https", "etcds")
 
 
 class Conf(NamedTuple):
@@ -27,6 +27,7 @@ class Conf(NamedTuple):
     """How long an agent tries to report that it has failed."""
     rank0: str
     """The name of the host that should have rank 0; empty if none is named."""
+    is_on_etcd: bool
     unused: list[str]
     """The options that have no effect."""
 
@@ -60,12 +61,16 @@ def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> C
         {name: options[name] for name in CLIENT_OPTIONS if name in options}, user, password, WHERE
     )
     target = find_target(endpoints, None, user or None, password, client.get("tls"))
-    is_protected = target.tls or target.user or str(target.endpoints).strip().lower().startswith(_TLS_SCHEMES)
+    scheme = str(target.endpoints).strip().lower().rpartition("://")[0].partition("://")[0]
+    is_protected = target.tls or target.user or scheme in _TLS_SCHEMES
     master = options.get("master") or ("loopback" if is_protected else "rank0")
     if master not in ("rank0", "loopback"):
         raise ConfigError(f"{WHERE}: master must be rank0 or loopback, not {master!r}")
-    unused = [name for name in options if name not in (*known_options(), _ALWAYS_THERE)]
-    return Conf(settings, client, master == "rank0", seconds("close_timeout", CLOSE_S), rank0, unused)
+    unused = [name for name, value in options.items() if name not in known_options() and (name, value) != _ALWAYS_THERE]
+    unused += ["password without user"] * bool(password and not user)
+    return Conf(
+        settings, client, master == "rank0", seconds("close_timeout", CLOSE_S), rank0, scheme.startswith("etcd"), unused
+    )
 
 
 def known_options() -> tuple[str, ...]:

@@ -159,6 +159,41 @@ def test_a_failure_without_restarts_ends_the_job_on_all_nodes(agent, end, shared
     assert "run 'fails' has failed: workers failed on 127.0.0.1" in fails(healthy)
 
 
+@pytest.fixture
+def shell(fork, shared_cluster, tmp_path):
+    """Starts one torchrun whose worker is a line of the shell."""
+
+    def start(run_id, line, nodes, conf="ttl=30", endpoints=""):
+        return fork(
+            *("torchrun", "--rdzv-backend=raftkv", f"--rdzv-endpoint={endpoints or shared_cluster.endpoints}"),
+            *(f"--rdzv-id={run_id}", f"--rdzv-conf={conf}", f"--nnodes={nodes}", "--max-restarts=1"),
+            *("--local-addr=127.0.0.1", "--no-python", "sh", "-c", f"cd {tmp_path}; {line}"),
+        )
+
+    return start
+
+
+def test_a_node_that_has_finished_starts_again_when_workers_of_another_fail(shell, shared_cluster, tmp_path):
+    quick = shell("again", 'echo "done in round $RAFTKV_ROUND"', 2)
+    failing = shell("again", "until test -e fail; do sleep 0.1; done; test $RAFTKV_ROUND = 2", 2)
+    wait_until(lambda: "finished" in states(shared_cluster, "again"), "one node to finish", deadline_s=90)
+    (tmp_path / "fail").touch()
+    finish(failing)
+    assert re.findall(r"^done in round (\d+)", finish(quick), re.MULTILINE) == ["1", "2"]
+
+
+@pytest.mark.long
+def test_with_stop_when_cut_off_workers_get_no_time_to_end(shell, cluster):
+    line = "trap 'echo asked to end' TERM; echo worker $$; while :; do sleep 0.1; done"
+    node = shell("fenced", line, 1, "stop_when_cut_off=1,keep_alive_interval=2", cluster.endpoints)
+    wait_for(node, "\nworker ")
+    pid = int(re.findall(r"^worker (\d+)", output_of(node), re.MULTILINE)[-1])
+    for member in cluster.nodes:
+        member.kill()
+    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "the worker to end", deadline_s=60)
+    assert "the workers are killed" in output_of(node) and "asked to end" not in output_of(node)
+
+
 @pytest.mark.long
 def test_a_lost_node_of_a_job_of_fixed_size_is_replaced(agent, end):
     pair = [agent("fixed", end, nodes="2", options=["--max-restarts=3"]) for _ in range(2)]

@@ -22,6 +22,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     GAVE_UP,
     READY,
     RUNNING,
+    WAITING,
     WORKERS_STORE,
     WORKING,
     Node,
@@ -75,6 +76,8 @@ class Agent:
         node_id = f"{self._presence.lease_id:x}"
         self._node = Node(node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0)
         self._had_place = False
+        self._was_awaited = False
+        """It has come while the run was waiting for nodes."""
         self._lapses_before = 0
         self._agents_store: AsyncStore | None = None
         self._serves_workers = False
@@ -95,15 +98,21 @@ class Agent:
         began, run = self.round, self._record.run
         if began is None or run is None or self.end is not None:
             return True
-        is_cut_off = self.settings.stops_when_cut_off and self._presence.lapses > self._lapses_before
-        return is_cut_off or run.state != RUNNING or run.round_name != began.round_name
+        return self.must_stop_now or run.state != RUNNING or run.round_name != began.round_name
+
+    @property
+    def must_stop_now(self) -> bool:
+        """Whether the others may go on without this node, and the settings forbid that its workers still run then."""
+        return self.settings.stops_when_cut_off and self._presence.lapses > self._lapses_before
 
     def check(self) -> None:
         """For the thread that watches the workers. Logs outages. Raises RunEnded."""
         self._presence.check()
         if self.end is not None:
             raise self._ended(self.end)
-        if not self.is_round_over:
+        if self.must_stop_now:
+            self._log_trouble("the workers are killed, because of stop_when_cut_off")
+        elif not self.is_round_over:
             self._log_trouble("the workers go on without the cluster")
 
     async def join(self, *, has_failed: bool = False, is_restartable: bool = False) -> Run:
@@ -134,15 +143,18 @@ class Agent:
         self._become(round=0)
         self._presence.start()
         if run.previous_state and not run.round:
-            before = self._ended(End(run.previous_state, run.previous_cause))
-            self._log(f"the last {before}. This is a new run with its id")
+            before = f"{run.previous_state}: {printable(run.previous_cause)}"
+            self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
 
     def _begins_another_run(self) -> bool:
-        """A command that came too late for a run is a job of its own, unless it is known to be a spare of that run."""
+        """Whether the run has ended, and this command is a job of its own that has only come too early.
+
+        A node that was out of touch cannot know that.
+        """
         run = self._record.run
-        if self.end is None or run is None or self._had_place:
+        if self.end is None or self.end.state not in (ENDED, FAILED) or run is None or self._had_place:
             return False
-        return self.end.state in (ENDED, FAILED) and (run.was_abandoned or not self.settings.is_spare)
+        return run.was_abandoned or not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
 
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
         """None: the run has ended, and this node begins another one."""
@@ -155,6 +167,7 @@ class Agent:
                 return None
             if self.end is not None:
                 raise self._ended(self.end)
+            self._was_awaited |= run.state == WAITING
             if self._node.id in run.ids and run.round > self._node.round:
                 if run.state == RUNNING:
                     return run
@@ -230,37 +243,37 @@ class Agent:
         assert self.round is not None, "it is in a round"
         return self._record.keys.stores(self.round)
 
-    async def finish(self, timeout: float) -> None:
+    async def finish(self, timeout: float) -> bool:
         """Report that the workers have succeeded, and wait for so many seconds at most until those of all nodes have.
 
-        Raises RunEnded if their work does not count: the run was closed, or has gone on without this node.
+        Returns False if the others have to start again: the job is not done then, and this node joins them.
+        Raises RunEnded if the run has ended before, by `close` or in a later round.
         """
         assert self.round is not None, "it is in a round"
         self._become(state=FINISHED)
-        began, deadline, report_at = self.round, Deadline(timeout), monotonic() + REPORT_EVERY_S
-        while self.end is None and not self._is_replaced() and not deadline.has_passed:
-            run = self._record.run or began
+        deadline, report_at, run = Deadline(timeout), monotonic() + REPORT_EVERY_S, self.round
+        over_since = float("inf")
+        while self.end is None and not deadline.has_passed:
+            run = self._record.run or run
             if self._presence.published == self._node and run.state != RUNNING:
-                # The others restart. If they finish instead, the last of them waits here for the end.
-                deadline = deadline.at_most(EXPIRY_S)
+                over_since = min(over_since, monotonic())  # the others may finish before they notice
+            if self._is_replaced() or monotonic() > over_since + EXPIRY_S:
+                self._log(
+                    f"{self._title}: this node has finished, but starts again with the others: {printable(run.cause)}"
+                )
+                return False
             self._log_trouble("the workers have finished, and this node waits for the cluster to report it")
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
             await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
-        if self._presence.attempted != self._node:
-            if self._is_replaced():
-                raise RunEnded(
-                    f"{self._title} has gone on without this node, whose workers finished round {began.round}"
-                )
-            if self.end is not None and self.end.state not in (ENDED, FAILED):
-                raise self._ended(self.end)
-        if self.end is not None and self.end.state != ENDED:
+        if self.end is None:
+            self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
+        elif self._presence.attempted != self._node and (self._is_replaced() or self.end.state not in (ENDED, FAILED)):
+            raise self._ended(self.end)
+        elif self.end.state != ENDED:
             self._log(f"the workers of this node have finished; {self._ended(self.end)}")
-        elif self.end is None and (not self.is_round_over or self._presence.published != self._node):
-            self._log(
-                f"{self._title}: this node has finished, and leaves; {await self._awaited(self._record.run or began)}"
-            )
+        return True
 
     async def give_up(self, timeout: float) -> None:
         """Report that the workers have failed for good. Waits until the run has noted it, or for `timeout` s."""
@@ -330,8 +343,9 @@ class Agent:
         if end.state == FAILED:
             return RunEnded(f"{self._title} has failed: {cause}")
         has_place = self.round is not None or (self._record.run is not None and self._node.id in self._record.run.ids)
-        kind = NotNeeded if end.state == ENDED and not has_place else RunEnded
-        return kind(f"{self._title} has ended{' without this node' * (self.round is not None)}: {cause}")
+        if end.state == ENDED and not has_place and (self.settings.is_spare or self._had_place):
+            return NotNeeded(f"{self._title} has ended: {cause}")
+        return RunEnded(f"{self._title} has ended without this node: {cause}")
 
     def _log_trouble(self, meanwhile: str) -> None:
         """One line when an outage begins, and one when it ends."""

@@ -119,10 +119,12 @@ def awaited(run: Run, census: Census) -> str:
     parts = [f"{len(census.ready)} of {size} nodes have come: {listed(node.name for node in census.ready)}"]
     if census.working:
         parts.append(f"still stopping their workers: {listed(node.name for node in census.working)}")
-    gone = [*census.absent.values(), *(node.name for node in census.gave_up + census.finished)]
+    gone = [*census.absent.values(), *(node.name for node in census.gave_up)]
     lacking = run.size_min - len(census.ready) - len(census.working)
     if lacking > 0:
         parts.append(f"missing: {lacking}")
+    if census.finished:
+        parts.append(f"finished in round {run.round}: {listed(node.name for node in census.finished)}")
     if gone:
         parts.append(f"gone since round {run.round}: {listed(gone)}")
     if lacking <= 0 and not census.working:

@@ -30,7 +30,7 @@ async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     entries = [entry async for part in pages(kv, RunKeys(found.run).nodes(run.generation)) for entry in part]
     census = Census(run, filter(None, (unpack_node(entry.value) for entry in entries)))
     state = run.state if run.has_ended or census.ready or census.working else GONE
-    number = run.round + (run.state == WAITING and not (state == GONE and run.round))
+    number = max(run.round + (run.state == WAITING), 1)
     size = run.size_min, run.size_max
     return RendezvousRun(found.run, TORCHRUN, number, state, *size, _participants(run, census), run.cause)
 

@@ -89,11 +89,10 @@ class Host:
                 self._job.check_one_group()
                 await asyncio.sleep(LOOK_S)
                 self.agent.check()
-            code, self.exit_code = self.exit_code, None
+            code, self.exit_code = self.exit_code, 0 if self._job.is_done else None
             await asyncio.sleep(self.stops_in_s)
             self.group, has_failed = None, bool(code)
-            if code == 0:
-                await self.agent.finish(300)
+            if code == 0 and await self.agent.finish(300):
                 return "success"
             if has_failed and not self._restarts:
                 await self.agent.give_up(30)
@@ -105,6 +104,8 @@ class Job:
     def __init__(self, world, size, **settings):
         self.world = world
         self.hosts = []
+        self.is_done = False
+        """Workers that start again have nothing left to do."""
         self.kv = world.connect()
         self._settings = Settings("job", *size, "", last_call_s=2, lost_after_s=8)._replace(**settings)
 

@@ -149,13 +149,47 @@ async def test_a_node_that_was_cut_off_does_not_bring_a_run_back(world, end):
 
 
 @scenario
-async def test_a_node_that_was_replaced_does_not_report_success(world):
-    job, a, b = await running(world, (1, 2), "ab")
+async def test_a_node_that_has_finished_starts_again_when_workers_of_another_fail(world):
+    job, a, b = await running(world, (2, 2), "ab")
+    a.exit_code = 0
+    await asyncio.sleep(10)
+    b.exit_code = 1
+    await job.until(lambda: len(a.groups) == 2, 10)
+    assert "this node has finished, but starts again with the others: workers failed on b (pid 1)" in a.lines[1]
+    await job.succeeds(a, b)
+
+
+@pytest.mark.parametrize("size_min", [1, 2])
+@scenario
+async def test_a_node_that_finishes_while_it_is_cut_off_does_not_report_success_for_the_job(world, size_min):
+    job, a, b = await running(world, (size_min, 2), "ab")
     b.cut_off(45)
-    await job.group_of(a)
+    await job.until(lambda: a.size < 2)
     b.exit_code = 0
-    assert await job.ends(b) == ["error: run 'job' has gone on without this node, whose workers finished round 1"]
-    assert a.groups == [(1, 2), (2, 1)] and a.group
+    await job.until(lambda: len(b.groups) == 2)
+    await job.group_of(a, b)
+    await job.succeeds(a, b)
+
+
+@scenario
+async def test_a_node_that_is_cut_off_before_its_first_round_does_not_repeat_the_finished_job(world):
+    job = Job(world, (1, 3), last_call_s=20)
+    a = job.start("a")
+    await asyncio.sleep(1)
+    a.cut_off(140)
+    await job.group_of(b := job.start("b"))
+    await job.succeeds(b)
+    assert (await job.ends(a, seconds=140))[0].startswith("error: run 'job' has ended without this node")
+    assert not a.groups
+
+
+@scenario
+async def test_a_command_that_starts_while_a_full_run_ends_is_the_next_run(world):
+    job, a = await running(world, (1, 1), "a")
+    b = job.start("b")
+    await asyncio.sleep(3)
+    await job.succeeds(a)
+    assert await job.group_of(b) == 1
 
 
 @pytest.mark.parametrize("seconds", OUTAGES_S)
