@@ -184,7 +184,7 @@ def test_a_node_that_has_finished_starts_again_when_workers_of_another_fail(shel
 
 @pytest.mark.long
 def test_with_stop_when_cut_off_workers_get_no_time_to_end(shell, cluster):
-    line = "trap 'echo asked to end' TERM; echo worker $$; while :; do sleep 0.1; done"
+    line = "trap 'echo asked to end' TERM; echo worker $$$$; while :; do sleep 0.1; done"  # torch halves them
     node = shell("fenced", line, 1, "stop_when_cut_off=1,keep_alive_interval=2", cluster.endpoints)
     wait_for(node, "\nworker ")
     pid = int(re.findall(r"^worker (\d+)", output_of(node), re.MULTILINE)[-1])
