@@ -55,6 +55,8 @@ class Options(NamedTuple):
     connections_max: int = CONNECTIONS_MAX
     """Per member. Only the native engine for threads has several."""
     lease_process: bool = False
+    greeted_by: set[str] | None = None
+    """The endpoints that have greeted this client. Its connections add to it."""
 
     @property
     def user(self) -> str | None:
@@ -78,7 +80,11 @@ class Options(NamedTuple):
     def new_wire(self, session: ClientSession | None) -> ClientProtocol:
         """The protocol state of a new connection with this session."""
         return ClientProtocol(
-            cluster_name=self.cluster_name, session=session, client_name=self.client_name, login=self.login
+            cluster_name=self.cluster_name,
+            session=session,
+            client_name=self.client_name,
+            login=self.login,
+            greeted_by=self.greeted_by,
         )
 
     def draw_lifetime_s(self, drawn: float) -> float:
@@ -239,5 +245,7 @@ def make_options(
     attempt_s = attempt_s or default_attempt_timeout_s(timeout)
     login = None if target.user is None else (target.user, target.password)
     tls = connector(target.tls, target.endpoints)
-    options = Options(target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls)
+    options = Options(
+        target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls, greeted_by=set()
+    )
     return options._replace(lease_process=_wants_lease_process(lease_process))

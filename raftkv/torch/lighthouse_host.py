@@ -29,6 +29,7 @@ from raftkv.client.recipes.rendezvous.torchft_quorum import (
     LEAD,
     QUORUM,
     REPLICA,
+    SUCCEEDED,
     SUFFIX,
     Options,
     Quorum,
@@ -74,6 +75,7 @@ class JobHost:
         self._has_unwritten = asyncio.Event()
         self._reports: set[asyncio.Task[None]] = set()
         self._reported_s = float("-inf")
+        self._outage_began_s: float | None = None
         self._lease_id = 0
         self._has_started = self._has_trained = False
         self.clients: set[ClientConnection] = set()
@@ -102,7 +104,7 @@ class JobHost:
 
     async def _serve(self, on_started: Callable[[], None]) -> None:
         """Take part in the job, again after each outage."""
-        kv, reported = self._kv, ""
+        kv = self._kv
         while True:
             try:
                 if self._has_started:
@@ -126,9 +128,9 @@ class JobHost:
             except RaftKVError as error:
                 if isinstance(error, InvalidRequest) or error.details.get(ENDED) or not self._has_started:
                     raise
-                if error.message != reported:
-                    reported = error.message
-                    logger.warning("job %r: this lighthouse joins again: %s", self._job, reported)
+                if self._outage_began_s is None:
+                    self._outage_began_s = _now_s()
+                    logger.warning("job %r: this lighthouse joins again: %s", self._job, error.message)
                 await asyncio.sleep(RETRY_S)
 
     async def _return(self) -> None:
@@ -152,15 +154,19 @@ class JobHost:
 
     async def _leave(self) -> None:
         """Write down whether this host has finished. The last one to leave a finished job ends its generation."""
+        # A host that has only looked in must not end the job of others that are cut off.
+        has_finished = self.has_succeeded and (self._has_trained or self._generation.is_own)
         try:
             async with asyncio.timeout(LEAVE_S):
-                # A host that has only looked in must not end the job of others that are cut off.
-                if self.has_succeeded and (self._has_trained or self._generation.is_own):
+                if has_finished:
                     await self._generation.finish()
                 await self._revoke()
                 await self._generation.end_if_finished()
         except TimeoutError:
             raise Unreachable(f"the cluster did not answer within {LEAVE_S:g} s") from None
+        if has_finished:
+            with suppress(RaftKVError):  # only operators read it
+                await self._kv.put(self._prefix + SUCCEEDED, "", lease=self._round.lease_id, timeout=DESCRIBE_S)
 
     async def _revoke(self) -> None:
         if self._lease_id:
@@ -252,6 +258,10 @@ class JobHost:
                 if any(name in self._replicas and self._replicas[name].waiting for name in names):
                     writes.append(Delete(self._generation.finished_key))  # the job goes on without that host
                 await self._commit(kv, writes)
+            if self._outage_began_s is not None:
+                text = "job %r: this lighthouse is back after %.0f s"
+                logger.warning(text, self._job, _now_s() - self._outage_began_s)
+                self._outage_began_s = None
             self._has_unwritten.clear()
             await self._has_unwritten.wait()
 
@@ -374,7 +384,18 @@ class JobHost:
         if QUORUM not in values or not self._lease_id:
             return "this lighthouse has not joined the job again yet"
         calls = {key[len(REPLICA) :].decode(): value for key, value in values.items() if key.startswith(REPLICA)}
-        return describe_wait(calls, Quorum.read(values)[1], self._options)
+        _, last = Quorum.read(values)
+        uncounted = {}
+        for name, replica in self._replicas.items():
+            if replica.waiting is None:
+                continue
+            if replica.is_silent:
+                uncounted[name] = "does not count: it sends no heartbeats"
+            elif not last.awaits(name, replica.call):
+                uncounted[name] = "its quorum is formed, and has not reached this lighthouse yet"
+            elif calls.get(name) != replica.call:
+                uncounted[name] = "does not count yet: this lighthouse has not written its call to the cluster"
+        return describe_wait(calls, last, self._options, uncounted)
 
     def _on_heartbeat(self, client: ClientConnection, name: str) -> "_LocalReplica":
         if not 0 < len(name.encode()) <= REPLICA_ID_BYTES_MAX:

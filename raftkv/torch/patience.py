@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class Patience:
-    """Repeats the requests of one proxy. It logs one line when the first begins to wait, and one when all go on."""
+    """Repeats the requests of one proxy. It logs one line when the first begins to wait, and one when none waits."""
 
     def __init__(self, slow_s: float = SLOW_S) -> None:
         self._slow_s = slow_s
@@ -49,7 +49,10 @@ class Patience:
             self._waiting.discard(request)
         # A full cluster answers reads, so only a request that has waited shows that the outage is over.
         if has_waited and not self._waiting and self._began_at is not None:
-            logger.warning("the ranks' store goes on after %.0f s", loop.time() - self._began_at)
+            # The round may have expired meanwhile, so this does not say that the store works.
+            logger.warning(
+                "the ranks' store gets answers from the cluster again after %.0f s", loop.time() - self._began_at
+            )
             self._began_at = None
         return result
 

@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.rendezvous.round import shared_lease_id
 from raftkv.client.recipes.rendezvous.torchft_quorum import job_prefix
-from raftkv.client.recipes.rendezvous.torchrun.view import TorchrunRecord
+from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
 from raftkv.torch import Lighthouse
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
@@ -54,7 +54,7 @@ def test_participants_learn_who_has_closed_their_run(guarded, closer):
         shown = json.loads(command(cluster, TRAINER, "show", name, "-o", "json").stdout)
         assert [one["kind"] for one in shown] == ["store", "torchft"]
         assert command(cluster, closer, "close", name, "--reason", "wrong data").stdout == b"OK\n"
-        with pytest.raises(LockLost, match=r"closed by .* on .*: wrong data"):
+        with pytest.raises(LockLost, match=f"closed by {closer[0]} on .*: wrong data"):
             store.set("a", "1")
         assert lighthouse.lost.wait(30)
         assert "wrong data" in str(lighthouse.error)

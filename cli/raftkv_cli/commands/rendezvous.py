@@ -7,7 +7,7 @@ import os
 import socket
 
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.rendezvous.model import RendezvousRun
+from raftkv.client.recipes.rendezvous.model import TORCHFT, RendezvousRun
 from raftkv.client.recipes.rendezvous.runs import close_run, list_runs, show_run
 from raftkv.errors import KeyNotFound
 from raftkv_cli.call import Call
@@ -50,7 +50,8 @@ def show(call: Call) -> None:
         if one.cause:
             write_line(f"cause: {one.cause}")
         if not one.size_max:
-            write_line(f"keys: {one.keys}")
+            if one.kind != TORCHFT:
+                write_line(f"keys: {one.keys}")
             continue
         write_line(f"size: {size(one)}")
         rows = [("" if who.rank is None else who.rank, who.name, who.state) for who in one.participants]
@@ -58,7 +59,7 @@ def show(call: Call) -> None:
 
 
 def close(call: Call) -> None:
-    name, reason = text_of(call, "RUN"), f"closed by {operator()}"
+    name, reason = text_of(call, "RUN"), f"closed by {operator(blocking(call.client)._user_name)}"
     if "--reason" in call.options:
         reason += f": {readable(os.fsencode(call.text('--reason')))}"
     if not run(close_run(blocking(call.client), name, reason)):
@@ -66,9 +67,10 @@ def close(call: Call) -> None:
     call.show_ok()
 
 
-def operator() -> str:
+def operator(cluster_user: str) -> str:
+    """The cluster's user, or without a login the account on this host."""
     try:
-        user = getpass.getuser()
+        user = cluster_user or getpass.getuser()
     except (KeyError, OSError):
         user = str(os.getuid())  # a container without this user's name
     return f"{user} on {socket.gethostname()}"

@@ -90,18 +90,21 @@ class MemberConnection(asyncio.Protocol):
         self._timeout = StallTolerantTimeout(options.connect_timeout_s)
         self._greeted = asyncio.Event()  # or it never will be
         self._reason: RaftKVError | None = None
+        self._address = ""
 
     async def open(self, address: str) -> None:
         """Connect, exchange greetings, and log in.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
+        self._address = address
         try:
             async with self._timeout:
                 await self._connect(*split_address(address))
                 await self._greeted.wait()
             if self.wire.broken is not None or self.closed.done():
                 raise self.wire.broken or self.closed.result()
+            self.wire.greeted_by.add(address)
         except BaseException as error:
             self.close()
             if isinstance(error, (OSError, UnicodeError)):
@@ -155,7 +158,8 @@ class MemberConnection(asyncio.Protocol):
         stream, self._transport = self._transport, None
         error = self._reason or self.wire.broken
         if error is None and self.wire.handshake is None:
-            error = no_greeting_error(exc, stream is not None and stream.get_extra_info("sslcontext") is not None)
+            is_encrypted = stream is not None and stream.get_extra_info("sslcontext") is not None
+            error = no_greeting_error(exc, is_encrypted, self._address in self.wire.greeted_by)
         if not self.closed.done():
             self.closed.set_result(error or connection_lost_error(exc))
         self._greeted.set()

@@ -49,6 +49,7 @@ class ClientProtocol:
         "_unpacker",
         "broken",
         "client_name",
+        "greeted_by",
         "handshake",
         "last_id",
         "pack",
@@ -63,8 +64,11 @@ class ClientProtocol:
         session: ClientSession | None,
         client_name: str,
         login: tuple[str, str] | None = None,
+        greeted_by: set[str] | None = None,
     ) -> None:
         self.session = session
+        self.greeted_by = set() if greeted_by is None else greeted_by
+        """The endpoints that have greeted any connection of this client."""
         self.handshake: Handshake | None = None
         self.broken: RaftKVError | None = None
         """Why this connection can no longer be used."""

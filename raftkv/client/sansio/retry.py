@@ -100,13 +100,16 @@ def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
     return Unreachable(f"connection lost: {_reason(reason)}" if reason else "connection closed by the member")
 
 
-def no_greeting_error(reason: BaseException | None, is_encrypted: bool) -> RaftKVError:
+def no_greeting_error(reason: BaseException | None, is_encrypted: bool, has_greeted: bool = False) -> RaftKVError:
     """A connection broke before the member's greeting.
 
-    A port that requires TLS or a client certificate closes it without an answer.
+    A port that requires TLS or a client certificate closes it without an answer. `has_greeted`: this endpoint has
+    greeted this client before.
     """
     if reason is not None and not (is_encrypted and isinstance(reason, ConnectionError)):
         return connection_lost_error(reason)  # with TLS, writing to the closed connection can fail first
+    if has_greeted and not is_encrypted:
+        return Unreachable("connection closed by the member before its greeting")
     hint = "does it require a client certificate?" if is_encrypted else "does it require TLS? then use https://"
     return Unreachable(f"connection closed by the member before its greeting ({hint})")
 

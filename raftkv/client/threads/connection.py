@@ -125,6 +125,7 @@ class BlockingConnection:
                     connection._send(reply, deadline)
                 if wire.broken is not None:
                     raise wire.broken
+            wire.greeted_by.add(address)
             connection.is_idle = True
             return connection
         except ConnectionLost as error:
@@ -187,7 +188,7 @@ class BlockingConnection:
         data = self._socket.recv(READ_BYTES)
         if not data:
             if self.wire.handshake is None:
-                raise ConnectionLost(no_greeting_error(None, self._is_encrypted))
+                raise ConnectionLost(no_greeting_error(None, self._is_encrypted, self.address in self.wire.greeted_by))
             raise ConnectionLost(connection_lost_error(None))
         self.received_at = monotonic()
         return self.wire.receive(data)

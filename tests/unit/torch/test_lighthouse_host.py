@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes.rendezvous.round import CLOSED_PREFIX, RECORD_TTL_S, close_round, shared_lease_id
-from raftkv.client.recipes.rendezvous.runs import close_run, show_run
+from raftkv.client.recipes.rendezvous.runs import close_run, list_runs, show_run
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     LEAD,
     Options,
@@ -435,3 +435,59 @@ def test_a_message_has_at_most_ten_names_of_a_kind_and_stays_one_line():
     text = describe_wait(calls, Quorum(1, 0, {}, {}), Options(30))
     assert text.endswith(" and 15 more, 5 that did not start yet")
     assert "r09" in text and "r10" not in text and "\n" not in text
+
+
+async def listed(kv):
+    runs = await list_runs(kv)
+    assert runs == await show_run(kv, JOB)
+    return [(one.kind, one.state, [who.state for who in one.participants]) for one in runs]
+
+
+def test_operators_see_a_job_that_is_gone_closed_or_ended(run):
+    async def scenario(world):
+        hosts, kv = await pair(world), world.connect()
+        await cut_off(world, *hosts)
+        await asyncio.sleep(JOB_TTL_S)
+        assert await listed(kv) == [("torchft", "gone", [])]
+        assert await close_run(kv, JOB, "wrong data")
+        assert await listed(kv) == [("torchft", "closed", [])]
+        assert (await show_run(kv, JOB))[0].cause == "wrong data"
+        await come_back(world, 0, *hosts)
+        await asyncio.gather(*(host.ends_with("wrong data") for host in hosts))
+        a, b = await pair(world)
+        await a.stop(succeeded=True)
+        assert await listed(kv) == [("torchft", "running", ["missing", "present"])]
+        await b.stop(succeeded=True)
+        assert await listed(kv) == [("torchft", "ended", ["finished", "finished"])]
+        world.cluster.advance(JOB_TTL_S + 1)
+        assert await listed(kv) == [], "the close was that of an earlier job"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("why", ["sends no heartbeats", "has not written its call"])
+def test_a_lighthouse_does_not_call_its_own_waiting_replica_missing(run, why):
+    async def scenario(world):
+        a, _ = await pair(world, min_replicas=2)
+        if why == "has not written its call":
+            a.lighthouse._write = lambda name: None
+        call = a.join(timeout_s=5)
+        a.lighthouse._replicas["a"].is_silent = why == "sends no heartbeats"
+        came, missing = (await call).split("came: ")[1].split("; missing: ")
+        assert came.startswith("a (does not count") and why in came and missing == "b"
+
+    run(scenario)
+
+
+def test_each_outage_is_logged_when_it_begins_and_when_it_ends(run, caplog):
+    async def scenario(world):
+        a = await start(world.connect(), "a")
+        for _ in range(2):
+            caplog.clear()
+            await cut_off(world, a)
+            await come_back(world, 60, a)
+            await a.join()
+            began, ended = (line for line in caplog.messages if "this lighthouse" in line)
+            assert "joins again: " in began and "is back after" in ended
+
+    run(scenario)

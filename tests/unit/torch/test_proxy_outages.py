@@ -80,7 +80,8 @@ def test_each_write_is_done_once_wherever_an_outage_begins(monkeypatch, caplog, 
             await rank.expect(sent, answer)
         await rank.leave()
         lines = [line.split()[3] for line in caplog.messages if line.startswith("the ranks' store")]
-        assert lines in ([], ["waits", "goes"])
+        assert lines in ([], ["waits", "gets"])
+        assert not lines or "gets answers from the cluster again after" in caplog.text
         logged.extend(lines)
 
     logged = []

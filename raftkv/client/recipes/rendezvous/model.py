@@ -22,7 +22,7 @@ class Participant(NamedTuple):
     name: str
     """Host and process id, or the id and the address of a replica; empty: unknown."""
     state: str
-    """present, waiting, spare or missing; a node also stopping (its workers) or finished."""
+    """present, waiting, spare, missing or finished; a node also stopping (its workers)."""
 
 
 class RendezvousRun(NamedTuple):

@@ -209,10 +209,14 @@ async def record_close(
     also: Sequence[Operation] = (),
     *,
     ttl_s: float = RECORD_TTL_S,
+    copies: Sequence[bytes] = (),
 ) -> bool:
-    """Write a key that expires, and do the operations `also`, if the conditions hold. Returns whether they held."""
+    """Write a key that expires, and do the operations `also`, if the conditions hold. Returns whether they held.
+
+    `copies`: further keys that get the same value and lease.
+    """
     granted = await reserve.grant(kv, ttl_s, ends_work=True)
-    txn = kv.txn().if_(*conditions).then(Put(key, value, lease=granted.id), *also)
+    txn = kv.txn().if_(*conditions).then(*(Put(one, value, lease=granted.id) for one in (key, *copies)), *also)
     try:
         done = await reserve.commit(kv, txn, ends_work=True)
     except PermissionDenied:

@@ -6,7 +6,7 @@ There are four kinds of runs. Each writes down what is shown here beside its own
   and with agents up to version 0.3.2 also `RUN.agents`.
 - init method (`raftkv://`): while the ranks meet, the round `RUN` names the attempt, and the ranks are in the round
   `RUN.ATTEMPT.meeting` (torch/meeting.py). After that they are in the key `ranks` of the round `RUN.<16 hex digits>`.
-- torchft: the round `RUN.torchft` (torchft_quorum.py).
+- torchft: the round `RUN.torchft` (torchft_quorum.py), and its generation, which outlives it (torchft_generation.py).
 - store: any other round of `kv.rendezvous`. It does not know its participants.
 """
 
@@ -36,7 +36,9 @@ from raftkv.client.recipes.rendezvous.torchft_generation import OWNER_PREFIX, Ge
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
     LEAD,
+    QUORUM,
     REPLICA,
+    SUCCEEDED,
     SUFFIX,
     Quorum,
     Replica,
@@ -58,6 +60,7 @@ _OLD_REJOIN_S: Final = 2.0  # a lighthouse of version 0.3.2 joins its job again 
 _AGENTS: Final = ".agents"
 _MEETING: Final = ".meeting"
 _ROUND_KEY: Final = re.compile(rb"rdzv/([^/]+)/([0-9]+)/(.*)", re.DOTALL)
+_GENERATION_KEY: Final = re.compile(rb"(rdzv/([^/]+\.torchft)/)job/(?:generation|closed)")
 _PART: Final = re.compile(r"(.+?)(?:\.agents|\.[0-9a-f]{16}(?:\.meeting)?)", re.DOTALL)
 """The name of a round that belongs to a run."""
 
@@ -203,7 +206,9 @@ async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int],
                 continue  # of the same round as the one before
             start = key.key + b"\0"
             parts = _ROUND_KEY.fullmatch(key.key)
-            if parts is not None:  # otherwise it is somebody else's key
+            if job := _GENERATION_KEY.fullmatch(key.key):
+                first.setdefault((job[2].decode("utf-8", "replace"), 0), (job[1] + b"0/", key))
+            elif parts is not None:  # otherwise it is somebody else's key
                 prefix = key.key[: parts.start(3)]
                 first.setdefault((parts[1].decode("utf-8", "replace"), int(parts[2])), (prefix, key))
                 start = prefix_range_end(prefix)
@@ -262,15 +267,31 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     """The replicas of the last quorum, and all others that send heartbeats."""
     (prefix,) = found.rounds
     keys = {key.key.removeprefix(prefix): key for key in await kv.get_prefix(prefix)}
+    generation = Generation(kv, found.run)
+    records: dict[bytes, bytes] | None = None
+    with suppress(PermissionDenied):  # a right to the round alone shows the round
+        records = {key.key: key.value for key in await kv.get_prefix(generation.prefix)}
+    if records and generation.closed_key in records and not await _has_old_lighthouse(kv, found.run):
+        reason = records[generation.closed_key].decode(errors="replace")
+        return RendezvousRun(found.run, TORCHFT, 0, "closed", 0, 0, [], reason)
+    if records and QUORUM not in keys:
+        state = await state_by_lease(kv, keys[b"life"], "waiting") if b"life" in keys else GONE
+        cause = "no lighthouse is connected; the job goes on if one comes back" if state == GONE else ""
+        return RendezvousRun(found.run, TORCHFT, 0, state, 0, 0, [], cause)
     options, last = Quorum.read({name: key.value for name, key in keys.items()})
     calls = {name.removeprefix(REPLICA).decode(): key.value for name, key in keys.items() if name.startswith(REPLICA)}
     names = [*sorted(last.calls), *sorted(calls.keys() - last.calls.keys())]
+    has_ended = records == {} and SUCCEEDED in keys and not any(name.startswith(LEAD + b"/") for name in keys)
+    absent = "finished" if has_ended else "missing"
     replicas = []
     for rank, name in enumerate(names):
-        state = "missing" if name not in calls else "waiting" if last.awaits(name, calls[name]) else "present"
+        state = absent if name not in calls else "waiting" if last.awaits(name, calls[name]) else "present"
         member = read_member((calls.get(name) or last.calls.get(name, b""))[CALL_BYTES:])
         shown = f"{name} at {member.address.removeprefix('http://')}" if member.address else name
         replicas.append(Participant(rank if name in last.calls else None, shown, state))
+    if has_ended:
+        size = options.min_replicas, max(options.min_replicas, len(replicas))
+        return RendezvousRun(found.run, TORCHFT, last.number, "ended", *size, replicas)
     replicas += [Participant(None, "", "missing")] * (options.min_replicas - len(replicas))
     following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
     cause = ""

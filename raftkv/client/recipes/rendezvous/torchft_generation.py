@@ -7,7 +7,8 @@ lease of a day, and the end of the job deletes them. So a host that does not fin
 - `finished`: the work of a host has succeeded, and no replica has asked for a quorum since. That host may only have
   left the job, so the job ends when this key exists and no lighthouse is connected.
 
-`rdzv/JOB.torchft/closed/job/GENERATION` says who has closed a generation, and why.
+`rdzv/JOB.torchft/closed/job/GENERATION` says who has closed a generation, and why. For operators,
+`rdzv/JOB.torchft/job/closed` says the same until the next generation begins.
 """
 
 from contextlib import suppress
@@ -44,6 +45,7 @@ class Generation:
         self.prefix = PREFIX + f"{job}{SUFFIX}/job/".encode()
         self.key = self.prefix + b"generation"
         self.finished_key = self.prefix + b"finished"
+        self.closed_key = self.prefix + b"closed"
         self.seen_finished: Revision = 0
         """The create revision of `finished`, if this host took part in the job while that key existed."""
         self._kv = kv
@@ -70,7 +72,8 @@ class Generation:
         while not await self.find():
             with suppress(LeaseExists):
                 await self._kv.lease_grant(RECORD_TTL_S, lease_id=lease_id)
-            await self._kv.txn().if_(missing(self.key)).then(Put(self.key, "", lease=lease_id)).commit()
+            writes = Put(self.key, "", lease=lease_id), Delete(self.closed_key)
+            await self._kv.txn().if_(missing(self.key)).then(*writes).commit()
             self.is_own = True
         if self.is_own and self._lease_id != lease_id:  # another host was faster
             self.is_own = False
@@ -139,7 +142,8 @@ class Generation:
     async def close(self, reason: str, *conditions: Compare) -> None:
         """End the generation with a reason, unless it has ended or one of the conditions does not hold."""
         key, deletes = closed_key(self.prefix, self.number), [Delete(self.key), Delete(self.finished_key)]
-        if await record_close(self._kv, key, reason.encode(), [self.goes_on, *conditions], deletes):
+        required = [self.goes_on, *conditions]
+        if await record_close(self._kv, key, reason.encode(), required, deletes, copies=[self.closed_key]):
             await self._revoke(self._lease_id)
 
     def _is_in(self, found: list[KeyValue]) -> bool:

@@ -30,6 +30,7 @@ REPLICA: Final = b"replica/"
 QUORUM: Final = b"quorum"
 MEMBERS: Final = b"quorum-members"
 LEAD: Final = b"lead"
+SUCCEEDED: Final = b"succeeded"  # the work of a host; operators can see this after the generation has ended
 NAMES_MAX: Final = 10  # in a list of a message
 
 _REPLICA_ID, _ADDRESS, _STEP, _SHRINK_ONLY, _COMMIT_FAILURES = 1, 2, 4, 6, 8  # fields of QuorumMember
@@ -164,10 +165,18 @@ def next_quorum(
     return Quorum(last.number + is_new, created_ms, calls, computing)
 
 
-def describe_wait(calls: Mapping[str, bytes], last: Quorum, options: Options) -> str:
-    """Who waits for the next quorum and who is missing, for logs. `calls`: the values of the replicas' keys."""
-    came = sorted(name for name, call in calls.items() if last.awaits(name, call))
-    missing = [*sorted(calls.keys() - came), *(f"{name} (no heartbeats)" for name in last.calls if name not in calls)]
+def describe_wait(
+    calls: Mapping[str, bytes], last: Quorum, options: Options, uncounted: Mapping[str, str] | None = None
+) -> str:
+    """Who waits for the next quorum and who is missing, for logs. `calls`: the values of the replicas' keys.
+
+    `uncounted`: the replicas that wait on this host although their keys do not say so, each with the reason.
+    """
+    uncounted = uncounted or {}
+    waiting = {name for name, call in calls.items() if last.awaits(name, call)} | uncounted.keys()
+    came = [f"{name} ({uncounted[name]})" if name in uncounted else name for name in sorted(waiting)]
+    silent = [f"{name} (no heartbeats)" for name in last.calls if name not in calls and name not in waiting]
+    missing = [*sorted(calls.keys() - waiting), *silent]
     unknown = options.min_replicas - len(came) - len(missing)
     following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
     reason = following.reason if isinstance(following, Waiting) else "the elected lighthouse has not formed it yet"
