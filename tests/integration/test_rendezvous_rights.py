@@ -70,6 +70,7 @@ def test_a_close_of_an_old_client_ends_the_job_although_its_reason_is_out_of_rea
 
 def test_lists_have_what_the_user_may_read(guarded):
     cluster, root = guarded
+    root.delete_prefix("rdzv/")  # the closed jobs of other tests are listed for a day
     for name in ("mine-torchrun", "mine-hidden", "other"):
         root.put(f"rdzv-state/{name}", TorchrunRecord(7, 1, 1).pack(b""))
     with root.rendezvous("mine-listed"), root.rendezvous("theirs"):
