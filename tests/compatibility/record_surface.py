@@ -136,6 +136,9 @@ class StandInModule(types.ModuleType):
             "__init__": lambda self, *arguments, **options: None,
             "__getattr__": lambda self, name: StandInMember(),
         }
+        if name == "SimpleElasticAgent":  # raftkv wraps methods of the class
+            hooked = ("run", "_invoke_run", "_rendezvous", "_exit_barrier", "_restart_workers")
+            members |= dict.fromkeys(hooked, lambda self: None)
         setattr(self, name, type(name, (), members))
         return getattr(self, name)
 
@@ -813,7 +816,8 @@ def torch_options(like):
             else:
                 config = dict(pair.split("=") for pair in given.removeprefix("--rdzv-conf=").split(","))
                 create = entry_point(PACKAGING["entry-points"]["torchrun.handlers"]["raftkv"])()
-                create(types.SimpleNamespace(config=config, endpoint="a:1", run_id="r"))
+                size = {"min_nodes": 1, "max_nodes": 1, "local_addr": "127.0.0.1"}
+                create(types.SimpleNamespace(config=config, endpoint="a:1", run_id="r", **size))
             found[text] = "accepted"
         except Exception as error:
             found[text] = str(error)

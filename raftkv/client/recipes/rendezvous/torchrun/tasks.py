@@ -1,7 +1,7 @@
 """How the tasks of one agent wait for each other."""
 
 import asyncio
-from typing import Any, Awaitable, Callable
+from typing import Any, Awaitable, Callable, Sequence
 
 
 class Changes:
@@ -38,7 +38,7 @@ async def first_of(*waits: Awaitable[Any]) -> Any:
         await cancel(tasks)
 
 
-async def cancel(tasks: "list[asyncio.Future[Any]]") -> None:
+async def cancel(tasks: "Sequence[asyncio.Future[Any]]") -> None:
     """Cancel them, and wait until they have ended."""
     for task in tasks:
         task.cancel()
