@@ -9,7 +9,7 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.rendezvous.round import round_ended
+from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
@@ -231,17 +231,17 @@ class Agent:
     def agents_store(self) -> AsyncStore:
         """The store in which the agents of this round tell each other ranks and addresses. Use it by `in_round`."""
         if self._agents_store is None:
-            self._agents_store = self._kv.rendezvous(self._stores(), AGENTS_STORE, ttl=self.settings.ttl_s)
+            self._agents_store = self._store(AGENTS_STORE, self.settings.ttl_s)
         return self._agents_store
 
     def workers_store(self) -> AsyncStore:
         """The store of this round's workers, which lasts through any outage. The caller closes it first."""
         self._serves_workers = True
-        return self._kv.rendezvous(self._stores(), WORKERS_STORE, ttl=self.settings.keep_s)
+        return self._store(WORKERS_STORE, self.settings.keep_s)
 
-    def _stores(self) -> str:
+    def _store(self, number: int, ttl_s: float) -> AsyncStore:
         assert self.round is not None, "it is in a round"
-        return self._record.keys.stores(self.round)
+        return AsyncStore(Round(self._kv, self._record.keys.stores(self.round), number, ttl_s))
 
     async def finish(self, timeout: float) -> bool:
         """Report that the workers have succeeded, and wait for so many seconds at most until those of all nodes have.
