@@ -111,7 +111,7 @@ TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
 ONLY ?=
 test-torch: $(TORCH)/.installed $(TORCHFT)/.installed network-tools ## PyTorch on a real cluster: store, torchrun, torchft
-	PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rs -o faulthandler_timeout=600 $(PROCESSES) -m "$(ONLY)" tests/pytorch
+	PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rs -o faulthandler_timeout=600 $(PROCESSES) --no-loadscope-reorder -m "$(ONLY)" tests/pytorch
 
 test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
 	$(PYTHON) -m venv $(VENV)/integrations

@@ -9,7 +9,7 @@ from raftkv.errors import ConfigError
 from raftkv.torch.url import CLIENT_OPTIONS, client_arguments, read_flag, read_seconds
 
 WHERE: Final = "--rdzv-conf"
-CLOSE_S: Final = 30.0
+CLOSE_S: Final = 300.0
 _OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "master", "user", "password")
 _TORCH: Final = ("join_timeout", "last_call_timeout", "close_timeout", "keep_alive_interval", "keep_alive_max_attempt")
 _ALWAYS_THERE: Final = ("timeout", "900")  # torch adds it for its backend `static`

@@ -11,6 +11,7 @@ import pytest
 import raftkv
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.rendezvous.runs import show_run
+from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import finish, output_of
@@ -192,6 +193,26 @@ def test_with_stop_when_cut_off_workers_get_no_time_to_end(shell, cluster):
         member.kill()
     wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "the worker to end", deadline_s=60)
     assert "the workers are killed" in output_of(node) and "asked to end" not in output_of(node)
+
+
+@pytest.mark.long
+def test_an_agent_ends_when_another_cluster_has_the_address_of_its_own(shell, start, ports, tmp_path):
+    """As after a restore. Agents that start in the new cluster would form a second group."""
+
+    def serve(name):
+        return start(
+            *(*RAFTKV, "serve", "--name", "n1", "--data-dir", str(tmp_path / name), "--cluster-name", name),
+            *("--listen", client, "--listen-peer", peer, "--initial-cluster", f"n1={peer}"),
+        )
+
+    client, peer = (f"127.0.0.1:{ports.take()}" for _ in range(2))
+    first = serve("first")
+    node = shell("restored", "echo working; sleep 600", 1, endpoints=client)
+    wait_for(node, "\nworking")
+    first.kill()
+    first.wait()
+    serve("second")
+    assert "another cluster answers at its addresses" in fails(node)
 
 
 @pytest.mark.long

@@ -152,7 +152,7 @@ class Agent:
         A node that was out of touch cannot know that.
         """
         run = self._record.run
-        if self.end is None or self.end.state not in (ENDED, FAILED) or run is None or self._had_place:
+        if run is None or run.state not in (ENDED, FAILED) or self._had_place:
             return False
         return run.was_abandoned or not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
 
@@ -247,7 +247,7 @@ class Agent:
         """Report that the workers have succeeded, and wait for so many seconds at most until those of all nodes have.
 
         Returns False if the others have to start again: the job is not done then, and this node joins them.
-        Raises RunEnded if the run has ended before, by `close` or in a later round.
+        Raises RunEnded if the run has failed, was closed, or has ended in a later round.
         """
         assert self.round is not None, "it is in a round"
         self._become(state=FINISHED)
@@ -269,9 +269,11 @@ class Agent:
             await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
         if self.end is None:
             self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
-        elif self._presence.attempted != self._node and (self._is_replaced() or self.end.state not in (ENDED, FAILED)):
+        elif self._is_replaced() or self.end.state in (FAILED, CLOSED):
             raise self._ended(self.end)
-        elif self.end.state != ENDED:
+        elif self.end.state != ENDED:  # the record of a finished run does not stay for long
+            if self._presence.attempted != self._node:
+                raise self._ended(self.end)
             self._log(f"the workers of this node have finished; {self._ended(self.end)}")
         return True
 

@@ -93,7 +93,11 @@ class Coordinator:
             is_last_call_over = self._is_last_call_over(run, census)
             later = run if is_patient else self._following(run, census, is_last_call_over)
             if later != run:
-                await self._write(run, later)
+                try:
+                    await self._write(run, later)
+                except NoSpace as error:
+                    await self._write_note(f"the round cannot begin: {error.code}: {error.message}")
+                    raise
             else:
                 self._has_decided = True
                 is_noted = await self._write_note(awaited(run, census))
@@ -136,7 +140,8 @@ class Coordinator:
         """Returns whether the key has this note now."""
         if note != self._note and monotonic() >= self._noted_at + NOTE_EVERY_S:
             self._noted_at = monotonic()
+            put = self._kv.txn().if_(self._in_office).then(Put(self._key.key, note, lease=self._key.lease))
             with suppress(NoSpace):  # decisions go on without it
-                await self._kv.txn().if_(self._in_office).then(Put(self._key.key, note, lease=self._key.lease)).commit()
+                await reserve.commit(self._kv, put, ends_work=True)
                 self._note = note
         return note == self._note

@@ -16,7 +16,7 @@ from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, cancel, first_of
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Put, missing
-from raftkv.errors import LeaseNotFound, RaftKVError, Unreachable
+from raftkv.errors import ClusterMismatch, LeaseNotFound, RaftKVError, Unreachable
 
 if TYPE_CHECKING:
     from raftkv.client.kept_lease import AsyncKeptLease
@@ -93,6 +93,8 @@ class Presence:
 
     def _on_trouble(self, error: RaftKVError) -> None:
         self._error, self._error_at, self._is_in_touch = error, monotonic(), False
+        if isinstance(error, ClusterMismatch):
+            self._record.on_other_cluster()
         self._changes.notify()
 
     async def _hold_lease(self) -> None:
@@ -127,7 +129,7 @@ class Presence:
         if not _stands_for(stored, node):
             put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
             before, self.attempted = self.attempted, node
-            done = await self._record.write(put, take_over, Get(office_key), ends_work=node.state != READY)
+            done = await self._record.write(put, take_over, Get(office_key), ends_work=node.round > 0)
             if done is None:
                 self.attempted = before
                 return

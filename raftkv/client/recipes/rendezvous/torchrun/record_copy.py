@@ -9,7 +9,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.rendezvous.torchrun.older import PICKLE_START, TorchrunRecord
-from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, Run, RunKeys, draw_id, unpack_run
+from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, FAILED, Run, RunKeys, draw_id, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes
 from raftkv.client.results import KeyValue, RangeResult
@@ -142,6 +142,11 @@ class RecordCopy:
         if not done.succeeded or found.kvs[0].key == self.keys.record:
             self._on_read(found.kvs, done.revision, updates)
         return found if done.succeeded else None
+
+    def on_other_cluster(self) -> None:
+        """A client stays with its cluster. Agents that start in the new one would form a second group."""
+        cause = "another cluster answers at its addresses, as after a restore from a backup. Start this node again"
+        self.end = self.end or End(FAILED, cause)
 
     async def revoke(self, lease_id: int) -> None:
         """End a lease that is not needed any more. If that fails, it expires."""

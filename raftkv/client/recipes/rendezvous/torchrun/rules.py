@@ -47,11 +47,8 @@ class Census:
 
 def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
     """The record that follows `run`, which has not ended; `run` itself if nothing changes."""
-    has_failed = bool(run.failed_on or run.gave_up)
-    if census.finished and len(census.finished) + len(census.absent) == len(run.ids) and not has_failed:
-        lost = f", but for those that were lost at the end: {listed(census.absent.values())}" if census.absent else ""
-        has_lost_nodes = run.has_lost_nodes or bool(lost)
-        return run._replace(state=ENDED, cause=f"all nodes have finished{lost}", has_lost_nodes=has_lost_nodes)
+    if census.finished and len(census.finished) == len(run.ids):
+        return run._replace(state=ENDED, cause="all nodes have finished")
     if any(node.id not in run.gave_up for node in census.gave_up):
         return _after_giving_up(run, census)
     if run.state == RUNNING:
@@ -76,11 +73,10 @@ def _while_running(run: Run, census: Census) -> Run:
         return run._replace(state=WAITING, cause=f"workers failed on {failed_on}", failed_on=failed_on)
     if stopped:
         return run._replace(state=WAITING, cause=f"a new round was asked for by {listed(n.name for n in stopped)}")
-    if census.finished:
-        return run  # the job is nearly done, and a restart would only repeat its end
     if census.absent:
         return run._replace(state=WAITING, cause="nodes left or failed")
-    if census.ready and len(run.ids) < run.size_max:
+    # Once a node has finished, a restart for more nodes would only repeat the end of the job.
+    if census.ready and len(run.ids) < run.size_max and not census.finished:
         return run._replace(state=WAITING, cause="nodes joined")
     return run
 

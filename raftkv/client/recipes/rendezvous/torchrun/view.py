@@ -41,7 +41,7 @@ def _participants(run: Run, census: Census) -> list[Participant]:
     states |= {node.id: "finished" for node in census.finished}
     ready = {node.id for node in census.ready}
     # The keys of the nodes are deleted when all have finished.
-    otherwise = "finished" if run.state == ENDED and not run.has_lost_nodes else "missing"
+    otherwise = "finished" if run.state == ENDED else "missing"
     found = [
         Participant(rank, name, states.get(node_id, otherwise))
         for rank, (node_id, name) in enumerate(zip(run.ids, run.names, strict=True))

@@ -282,13 +282,53 @@ async def test_spares_and_second_jobs(world):
 
 
 @scenario
-async def test_a_spare_does_not_take_an_abandoned_run_for_its_own(world):
+async def test_a_spare_does_not_take_a_run_for_its_own_whose_end_nobody_has_recorded(world):
     job, a, b = await running(world, (1, 2), "ab", is_spare=True)
-    a.exit_code = 0
-    await asyncio.sleep(2)
+    a.cut_off()  # the coordinator
+    b.exit_code = 0
+    await asyncio.sleep(1)
     a.kill(), b.kill()
+    finished = next(entry for entry in await job.kv.get_prefix("rdzv/job.nodes/") if b"finished" in entry.value)
+    (a_id, b_id), key, value = a.agent.round.ids, finished.key.decode(), finished.value.decode()
+    await job.kv.put(key.replace(b_id, a_id), value.replace(b_id, a_id), lease=finished.lease)
     await asyncio.sleep(100)
     assert await job.group_of(job.start("c")) == 1
+
+
+@scenario
+async def test_a_node_that_is_lost_while_it_works_is_replaced_although_another_has_finished(world):
+    job, a, b = await running(world, (2, 2), "ab")
+    spare = job.start("c", is_spare=True)
+    a.exit_code = 0
+    await asyncio.sleep(5)
+    b.kill()
+    assert await job.group_of(a, spare) == 2
+
+
+@pytest.mark.parametrize("end", ["failed", "closed"])
+@scenario
+async def test_a_node_that_has_finished_ends_with_an_error_if_the_run_does(world, end):
+    job = Job(world, (2, 2))
+    a, b = job.start("a", restarts=0), job.start("b", restarts=0)
+    await job.group_of(a, b)
+    a.exit_code = 0
+    await asyncio.sleep(5)
+    if end == "failed":
+        b.exit_code = 1
+    else:
+        await close_run(job.kv, "job", "closed by ann")
+    assert (await job.ends(a))[0].startswith(f"error: run 'job' {'has' if end == 'failed' else 'was'} {end}")
+
+
+@scenario
+async def test_on_a_full_cluster_all_nodes_learn_why_no_round_begins(world):
+    job, a, b = await running(world, (2, 2), "ab")
+    world.cluster.answer([ALARM, 0, 1, NOSPACE, True])
+    b.exit_code = 1
+    await asyncio.sleep(40)
+    assert all(host.group is None and "no_space" in host.lines[-1] for host in (a, b)), (a.lines, b.lines)
+    world.cluster.answer([ALARM, 0, 1, NOSPACE, False])
+    assert await job.group_of(a, b) == 2
 
 
 @scenario
