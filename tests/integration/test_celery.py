@@ -23,7 +23,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery.md"
 
 
 class Worker:

@@ -1,5 +1,5 @@
 """Celery on a cluster of raftkv: broker (transport.py), result backend (backend.py) and scheduler (scheduler.py).
-docs/integrations.md is for users.
+docs/celery.md is for users.
 """
 
 from typing import TYPE_CHECKING, Any
