@@ -31,7 +31,7 @@ LOOK_EVERY_S: Final = 0.25
 
 
 class Coordinator:
-    """One term of office. `key` is the coordinator's key, and `returned_at` tells when this node was last back from
+    """One agent's time as coordinator. `key` is its key, and `returned_at` tells when this node was last back from
     being lost.
     """
 
@@ -49,7 +49,7 @@ class Coordinator:
         self._record = record
         self._changes = changes
         self._key = key
-        self._in_office = CreateRevision(key.key) == key.create_revision
+        self._is_leading = CreateRevision(key.key) == key.create_revision
         self._returned_at = returned_at
         self._nodes: dict[bytes, Node] = {}
         self._enough_since: float | None = None
@@ -132,7 +132,7 @@ class Coordinator:
             prefix = keys.of_generation(run.generation)
             operations.append(Delete(prefix, prefix_range_end(prefix)))
         operations += [Put(keys.record, later.pack(), lease=lease_id), Get(keys.record)]
-        written = await self._record.write(*operations, conditions=[self._in_office], ends_work=later.state != RUNNING)
+        written = await self._record.write(*operations, conditions=[self._is_leading], ends_work=later.state != RUNNING)
         if written is not None and run.round and later.round != run.round:
             await self._record.revoke(keys.workers_lease(run))
 
@@ -140,7 +140,7 @@ class Coordinator:
         """Returns whether the key has this note now."""
         if note != self._note and monotonic() >= self._noted_at + NOTE_EVERY_S:
             self._noted_at = monotonic()
-            put = self._kv.txn().if_(self._in_office).then(Put(self._key.key, note, lease=self._key.lease))
+            put = self._kv.txn().if_(self._is_leading).then(Put(self._key.key, note, lease=self._key.lease))
             with suppress(NoSpace):  # decisions go on without it
                 await reserve.commit(self._kv, put, ends_work=True)
                 self._note = note

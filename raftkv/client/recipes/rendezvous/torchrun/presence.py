@@ -45,7 +45,7 @@ class Presence:
         self._record = record
         self._changes = changes
         self._wanted = wanted
-        self._office: KeyValue | None = None
+        self._lead: KeyValue | None = None
         """The coordinator's key, while it is this agent's."""
         self._returned_at = float("-inf")
         self._written_in = 0
@@ -106,7 +106,7 @@ class Presence:
             try:
                 await first_of(lease.lost.wait(), self._repeat(lambda: self._keep_keys(lease)))
             finally:
-                self.published = self._office = None
+                self.published = self._lead = None
         self.lapses += 1
         self._on_trouble(Unreachable(f"no heartbeat has reached the cluster for {ttl_s:g} s"))
 
@@ -115,11 +115,11 @@ class Presence:
         await self._changes.until(self._wanted)
         run, keys = self._record.run, self._record.keys
         assert run is not None, "it has entered a generation"
-        own_key, office_key = keys.nodes(run.generation) + f"{lease.id:x}".encode(), keys.coordinator(run.generation)
-        take_over = self._kv.txn().if_(missing(office_key)).then(Put(office_key, "", lease=lease.id))
-        stored, office = None, []
+        own_key, lead_key = keys.nodes(run.generation) + f"{lease.id:x}".encode(), keys.coordinator(run.generation)
+        take_over = self._kv.txn().if_(missing(lead_key)).then(Put(lead_key, "", lease=lease.id))
+        stored, lead = None, []
         if self.published is None and self._written_in == run.generation:
-            own, office = (found.kvs for found in await read(self._kv, Get(own_key), Get(office_key)))
+            own, lead = (found.kvs for found in await read(self._kv, Get(own_key), Get(lead_key)))
             stored = unpack_node(own[0].value) if own else None
             if stored is None:
                 self._returned_at = monotonic()
@@ -129,22 +129,22 @@ class Presence:
         if not _stands_for(stored, node):
             put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
             before, self.attempted = self.attempted, node
-            done = await self._record.write(put, take_over, Get(office_key), ends_work=node.round > 0)
+            done = await self._record.write(put, take_over, Get(lead_key), ends_work=node.round > 0)
             if done is None:
                 self.attempted = before
                 return
-            stored, office = node, done.kvs
-        elif not office:
-            done_too = await reserve.commit(self._kv, self._kv.txn().then(take_over, Get(office_key)), ends_work=True)
-            office = ranges_of(done_too)[0].kvs
-        self._office = office[0] if office[0].lease == lease.id else None
+            stored, lead = node, done.kvs
+        elif not lead:
+            done_too = await reserve.commit(self._kv, self._kv.txn().then(take_over, Get(lead_key)), ends_work=True)
+            lead = ranges_of(done_too)[0].kvs
+        self._lead = lead[0] if lead[0].lease == lease.id else None
         self.published, self._written_in, self._is_in_touch = stored, run.generation, True
         self._changes.notify()
 
         def is_outdated() -> bool:
             return not _stands_for(self.published, self._wanted()) or self._has_left(run.generation)
 
-        deleted = wait_keys(self._kv, [own_key, office_key], deadline=Deadline(None), until="deleted", any=True)
+        deleted = wait_keys(self._kv, [own_key, lead_key], deadline=Deadline(None), until="deleted", any=True)
         if await first_of(deleted, self._changes.until(is_outdated)):
             self.published = None
 
@@ -152,15 +152,15 @@ class Presence:
         return self._record.end is not None or self._record.run is None or self._record.run.generation != generation
 
     async def _coordinate(self) -> None:
-        await self._changes.until(lambda: self._office is not None and self._record.end is None)
-        key, run = self._office, self._record.run
+        await self._changes.until(lambda: self._lead is not None and self._record.end is None)
+        key, run = self._lead, self._record.run
         assert key is not None and run is not None, "it has entered a generation"
 
         def is_over() -> bool:
-            return self._office is None or self._office.create_revision != key.create_revision
+            return self._lead is None or self._lead.create_revision != key.create_revision
 
         if key.key != self._record.keys.coordinator(run.generation):
-            self._office = None  # of a generation that has ended
+            self._lead = None  # of a generation that has ended
             return
         coordinator = Coordinator(self._kv, self._settings, self._record, self._changes, key, lambda: self._returned_at)
         await first_of(

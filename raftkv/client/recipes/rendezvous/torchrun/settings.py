@@ -1,4 +1,4 @@
-"""What an agent is told about its run and its node."""
+"""The settings of one agent."""
 
 from typing import NamedTuple
 
