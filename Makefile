@@ -12,7 +12,7 @@ PARALLEL := -n 3 --dist loadfile
 CLIENTS := -n 4 --dist worksteal
 PROCESSES := -n 6 --dist loadfile
 # These bound pauses and the time to recover, so they do not share the processors with five other clusters.
-TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py
+TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py tests/jepsen/test_short_mix.py
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise every process of pytest would compile all tests again
 

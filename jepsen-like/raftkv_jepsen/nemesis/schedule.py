@@ -7,6 +7,7 @@ limit, which is checked too.
 """
 
 import time
+from collections import Counter
 from typing import Final, Sequence
 
 from raftkv_jepsen.checkers.verdict import Verdict
@@ -80,14 +81,22 @@ class Schedule:
         context, began_s = self._context, time.monotonic()
         wanted = context.writes_ok() + WRITES_AFTER
 
+        obstacles: Counter[str] = Counter()
+
         def healthy() -> bool:
             context.record_crashes()
-            return context.writes_ok() >= wanted and all(
-                node.running and node.is_ready(READY_S) for node in context.nodes
-            )
+            if context.writes_ok() < wanted:
+                obstacles["too few writes"] += 1
+                return False
+            for node in context.nodes:
+                if not (node.running and node.is_ready(READY_S)):
+                    obstacles[f"{node.name} is not ready"] += 1
+                    return False
+            return True
 
         def seen() -> object:
-            return {node.name: node.http_get("/readyz") if node.running else "ended" for node in context.nodes}
+            now = {node.name: node.http_get("/readyz") if node.running else "ended" for node in context.nodes}
+            return now, dict(obstacles)
 
         try:
             wait_until(healthy, "health", deadline_s=self._recovery_s, seen=seen, interval_s=0.1)
