@@ -1,0 +1,181 @@
+"""A job of unchanged torchft on real processes, and a long series of failures for it."""
+
+import os
+import random
+import signal
+import sys
+import time
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.client.recipes.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
+from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .conftest import output_of, script, torch_environment
+
+PACKAGES = Path(__file__).parents[2] / ".venv" / "torchft"
+GLOO_TIMEOUT_S = 2
+KILLS, KILL_INTERVAL_S = 20, 30
+FROZEN_S = 10
+
+
+def torchft_environment(version="torchft"):
+    """For programs that import torchft."""
+    if not (PACKAGES / version).exists():
+        pytest.skip(f"{version} is not installed: make test-torch")
+    torch = torch_environment()
+    paths = (str(PACKAGES / version), str(PACKAGES / "opentelemetry"), torch["PYTHONPATH"])
+    return {**torch, "PYTHONPATH": os.pathsep.join(paths), "TORCHFT_QUORUM_TIMEOUT_SEC": "300"}
+
+
+class Job:
+    """A job with one replica on each host.
+
+    A host is a lighthouse with its command, and is started again when it ends.
+    """
+
+    def __init__(self, start, cluster, folder, *, hosts, version, step_s):
+        self.name = folder.name
+        self.logs = [folder / f"r{number}.steps" for number in range(hosts)]
+        self.cluster = cluster
+        self._start = start
+        self._step_s = step_s
+        self._environment = torchft_environment(version)
+        self.hosts = [self.start_host(number) for number in range(hosts)]
+
+    def start_host(self, number):
+        replica = script("replica.py", f"r{number}", str(self.logs[number]), str(self._step_s), str(GLOO_TIMEOUT_S))
+        words = (*RAFTKV, "torch-lighthouse", "--endpoints", self.cluster.endpoints, "--job", self.name)
+        return self._start(*words, "--min-replicas", "2", "--", *replica, **self._environment)
+
+    def replica(self, number):
+        """The process id of the replica on a host."""
+        said = [line for line in output_of(self.hosts[number]).splitlines() if line.startswith("pid ")]
+        return int(said[-1].split()[1])
+
+    def commits(self):
+        """Time, quorum, step, number of participants and weight of each committed step, by replica."""
+        lines = [log.read_text().splitlines() if log.exists() else [] for log in self.logs]
+        return [[(float(when), *map(int, rest)) for when, *rest in map(str.split, log)] for log in lines]
+
+    @property
+    def step(self):
+        return max((line[2] for log in self.commits() for line in log), default=0)
+
+    def wait_for_all(self, deadline_s=120):
+        """Wait until all replicas commit steps together."""
+
+        def together():
+            self.restart_ended()
+            last = [log[-1] for log in self.commits() if log]
+            return len(last) == len(self.hosts) and all(line[3] == len(self.hosts) for line in last)
+
+        wait_until(together, "steps of all replicas", deadline_s=deadline_s, seen=self.report, interval_s=0.2)
+
+    def run_for(self, seconds):
+        """Let it train, and return the number of steps."""
+        before, ends_s = self.step, time.monotonic() + seconds
+        while time.monotonic() < ends_s:
+            self.restart_ended()
+            time.sleep(0.1)
+        return self.step - before
+
+    def restart_ended(self):
+        for number, host in enumerate(self.hosts):
+            if host.poll() is not None:
+                self.hosts[number] = self.start_host(number)
+
+    def report(self):
+        return [log[-1:] for log in self.commits()], [output_of(host)[-1500:] for host in self.hosts]
+
+    def leader(self):
+        """The number of the host whose lighthouse forms quorums."""
+        with raftkv.Client(self.cluster.endpoints) as kv:
+            leader = kv.election(job_prefix(self.name) + b"lead").leader()
+        pid = int(leader.value.split()[0].rpartition(b":")[2])
+        return [host.pid for host in self.hosts].index(pid)
+
+    def check(self):
+        """No committed step was lost, no number of a quorum was used twice, and no two quorums existed at once."""
+        weights, quorums = defaultdict(set), defaultdict(set)
+        for log in self.commits():
+            for _, quorum, step, _, weight in log:
+                weights[step].add(weight)
+                quorums[step].add(quorum)
+        assert sorted(weights) == list(range(1, self.step + 1))
+        assert {step: found for step, found in weights.items() if len(found) > 1} == {}, "a step was taken twice"
+        assert {step: found for step, found in quorums.items() if len(found) > 1} == {}, "two quorums at once"
+        members, calls = {}, set()
+        for quorum in self.history():
+            assert members.setdefault(quorum.number, quorum.calls.keys()) == quorum.calls.keys()
+            assert quorum.number == max(members), "numbers only grow"
+            answered = {call[:CALL_BYTES] for call in quorum.calls.values()}
+            assert not answered & calls, "a call was answered by two quorums"
+            calls |= answered
+
+    def history(self):
+        """All quorums of the job, from the first one on."""
+        prefix, values = job_prefix(self.name), {}
+        with raftkv.Client(self.cluster.endpoints) as kv:
+            last = kv.get_kv(prefix + QUORUM)
+            with kv.watch(prefix=prefix + QUORUM, start_revision=last.create_revision) as watch:
+                for batch in watch.batches():
+                    values |= {event.key.removeprefix(prefix): event.value for event in batch.events}
+                    quorum = Quorum.read(values)[1]
+                    if quorum.calls:
+                        yield quorum
+                    if batch.revision >= last.mod_revision:
+                        return
+
+
+def train_through_failures(cluster, start, tmp_path, version):
+    """Eight replicas, for a quarter of an hour."""
+    job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
+    job.wait_for_all()
+    undisturbed = job.run_for(60) / 60
+    steps = 0
+    for number in range(KILLS):
+        host = random.randrange(len(job.hosts))
+        if number % 3 == 0:
+            os.kill(job.replica(host), signal.SIGKILL)
+        elif number % 3 == 1:
+            job.hosts[host].kill()
+        else:
+            member = random.choice(cluster.nodes)
+            member.kill()
+            member.start()
+        steps += job.run_for(KILL_INTERVAL_S)
+    kept = steps / KILL_INTERVAL_S / KILLS / undisturbed
+    sys.stdout.write(f"{version}: {undisturbed:.2f} steps/s, and {kept:.0%} of that with failures\n")
+
+    job.wait_for_all()
+    frozen = job.replica(3)
+    os.kill(frozen, signal.SIGSTOP)
+    assert job.run_for(FROZEN_S), "a frozen process"
+    os.kill(frozen, signal.SIGCONT)
+    job.wait_for_all()
+
+    frozen = job.leader()
+    processes = job.hosts[frozen].pid, job.replica(frozen)
+    for process in processes:
+        os.kill(process, signal.SIGSTOP)
+    assert job.run_for(FROZEN_S), "a frozen host, with the elected lighthouse"
+    for process in processes:
+        os.kill(process, signal.SIGCONT)
+    job.wait_for_all()
+
+    hosts = list(job.hosts)
+    for member in cluster.nodes[:2]:
+        member.kill()
+    job.run_for(60)
+    for member in cluster.nodes[:2]:
+        member.start()
+    step = job.step
+    wait_until(lambda: job.step > step + 5, "steps after a minute without a majority", deadline_s=60, seen=job.report)
+    assert job.hosts == hosts, "no replica has ended meanwhile"
+    job.check()
+    assert kept >= 0.9
