@@ -8,12 +8,15 @@ requests with which torch's agents assign ranks. A real cluster runs on the same
 
 import argparse
 import asyncio
+import gc
 import multiprocessing
 import os
 import resource
 import time
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
+
+import uvloop
 
 import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.agent import Agent
@@ -83,13 +86,19 @@ async def take_part(endpoints: str, nodes: int, numbers: range, step: Barrier) -
     os._exit(0)
 
 
+def simulate(endpoints: str, nodes: int, numbers: range, step: Barrier) -> None:
+    """Real agents have a machine each. These take their CPU time from the members, so they save where they can."""
+    gc.set_threshold(100_000)
+    uvloop.run(take_part(endpoints, nodes, numbers, step))
+
+
 def measure(cluster: Cluster, nodes: int, idle_s: float) -> None:
     processes = min(PROCESSES, nodes // 2)
     forks = multiprocessing.get_context("fork")
     step = forks.Barrier(processes + 1, timeout=idle_s + 120)
     for first in range(processes):
         part = (cluster.endpoints, nodes, range(first, nodes + 1, processes), step)
-        forks.Process(target=lambda part=part: asyncio.run(take_part(*part)), daemon=True).start()
+        forks.Process(target=simulate, args=part, daemon=True).start()
     step.wait()
     began = time.monotonic()
     step.wait()

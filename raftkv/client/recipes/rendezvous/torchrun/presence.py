@@ -1,6 +1,7 @@
 """What an agent does in the background: it keeps its lease and its key, and takes over when there is no coordinator."""
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Awaitable, Callable
 
 from raftkv.client.process.clock import monotonic
@@ -8,15 +9,16 @@ from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.paging import ranges_of, read
-from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, WORKING, Node, draw_id, unpack_node
+from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, WORKING, Node, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, cancel, first_of
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.sansio.txn import Get, Put, missing
-from raftkv.errors import ClusterMismatch, LeaseNotFound, RaftKVError, Unreachable
+from raftkv.common.units import Revision
+from raftkv.errors import ClusterMismatch, LeaseNotFound, RaftKVError, Unreachable, WatchCompacted
 
 if TYPE_CHECKING:
     from raftkv.client.kept_lease import AsyncKeptLease
@@ -33,7 +35,7 @@ class Presence:
         changes: Changes,
         wanted: Callable[[], Node | None],
     ) -> None:
-        self.lease_id = draw_id()
+        self.lease_id = draw_lease_id()
         self.published: Node | None = None
         """The node that the cluster has; None while that is not known."""
         self.attempted: Node | None = None
@@ -117,10 +119,11 @@ class Presence:
         assert run is not None, "it has entered a generation"
         own_key, lead_key = keys.nodes(run.generation) + f"{lease.id:x}".encode(), keys.coordinator(run.generation)
         take_over = self._kv.txn().if_(missing(lead_key)).then(Put(lead_key, "", lease=lease.id))
-        stored, lead = None, []
+        stored, lead, revision = None, [], 0
         if self.published is None and self._written_in == run.generation:
-            own, lead = (found.kvs for found in await read(self._kv, Get(own_key), Get(lead_key)))
-            stored = unpack_node(own[0].value) if own else None
+            own, leading = await read(self._kv, Get(own_key), Get(lead_key))
+            stored = unpack_node(own.kvs[0].value) if own.kvs else None
+            lead, revision = leading.kvs, own.revision
             if stored is None:
                 self._returned_at = monotonic()
         node = self._wanted()
@@ -133,7 +136,7 @@ class Presence:
             if done is None:
                 self.attempted = before
                 return
-            stored, lead = node, done.kvs
+            stored, lead, revision = node, done.kvs, done.revision
         elif not lead:
             done_too = await reserve.commit(self._kv, self._kv.txn().then(take_over, Get(lead_key)), ends_work=True)
             lead = ranges_of(done_too)[0].kvs
@@ -144,9 +147,20 @@ class Presence:
         def is_outdated() -> bool:
             return not _stands_for(self.published, self._wanted()) or self._has_left(run.generation)
 
-        deleted = wait_keys(self._kv, [own_key, lead_key], deadline=Deadline(None), until="deleted", any=True)
-        if await first_of(deleted, self._changes.until(is_outdated)):
+        deletions = (self._deleted(key, revision) for key in (own_key, lead_key))
+        if await first_of(*deletions, self._changes.until(is_outdated)):
             self.published = None
+
+    async def _deleted(self, key: bytes, revision: Revision) -> bool:
+        """Wait until the key is deleted after this revision, or may have been.
+
+        A request that waits would ping its member four times a second, for as long as the job runs.
+        """
+        with suppress(WatchCompacted):
+            async with self._kv.watch(key, start_revision=revision + 1, only="delete") as watch:
+                async for _ in watch:
+                    break
+        return True
 
     def _has_left(self, generation: int) -> bool:
         return self._record.end is not None or self._record.run is None or self._record.run.generation != generation

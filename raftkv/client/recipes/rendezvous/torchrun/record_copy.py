@@ -9,10 +9,11 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.rendezvous.torchrun.older import PICKLE_START, TorchrunRecord
-from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, FAILED, Run, RunKeys, draw_id, unpack_run
+from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, FAILED, Run, RunKeys, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.requests import draw, draw_lease_id
 from raftkv.client.sansio.txn import Compare, Get, ModRevision, Operation, Put, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import LeaseExists, RaftKVError, WatchCompacted
@@ -59,7 +60,7 @@ class RecordCopy:
             run = None if entry is None else unpack_run(entry.value)
             if entry is None or run is None or run.has_ended:
                 if spread_s:
-                    await asyncio.sleep(spread_s * (draw_id() % 1000) / 1000)
+                    await asyncio.sleep(spread_s * draw())
                     spread_s = 0
                 else:
                     await self._begin(entry, run)
@@ -73,7 +74,7 @@ class RecordCopy:
 
     async def _begin(self, entry: KeyValue | None, ended: Run | None) -> None:
         """Write a new generation in place of `entry`, unless another agent is faster."""
-        generation = self._candidate = self._candidate or draw_id()
+        generation = self._candidate = self._candidate or draw_lease_id()
         run = Run(generation, self._settings.size_min, self._settings.size_max)
         if ended is not None:
             if ended.generation == generation:  # it was begun here without an answer, and closed since

@@ -7,7 +7,6 @@
 """
 
 import json
-import os
 from typing import Any, Final, Iterable, NamedTuple
 
 from raftkv.client.recipes.rendezvous.round import PREFIX, round_prefix, shared_lease_id
@@ -166,11 +165,6 @@ class RunKeys:
 
     def workers_lease(self, run: Run) -> int:
         return shared_lease_id(round_prefix(self.stores(run), WORKERS_STORE))
-
-
-def draw_id() -> int:
-    """A number for a generation or a node, which is also the id of its lease."""
-    return (int.from_bytes(os.urandom(8)) >> 1) or 1
 
 
 def listed(names: Iterable[str]) -> str:

@@ -4,9 +4,11 @@ import asyncio
 import pickle
 from functools import wraps
 from inspect import Parameter, signature
+from unittest import mock
 
 import pytest
 
+from raftkv.client.recipes.base.waiting import WAIT_S_MAX
 from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.wire.alarms import NOSPACE
@@ -64,6 +66,17 @@ async def test_an_idle_run_writes_nothing_and_outlives_the_time_for_which_it_is_
     before = (await job.kv.range("any")).revision
     await asyncio.sleep(200)
     assert (await job.kv.range("any")).revision == before
+    assert await job.group_of(a, b, seconds=0) == 1
+
+
+@scenario
+async def test_idle_agents_have_no_request_that_waits(world):
+    """A client pings the member of such a request four times a second."""
+    job, a, b = await running(world, (2, 3), "ab")
+    await asyncio.sleep(5)
+    with mock.patch.object(world.cluster, "wait", wraps=world.cluster.wait) as wait:
+        await asyncio.sleep(2 * WAIT_S_MAX)
+    assert wait.call_count == 0
     assert await job.group_of(a, b, seconds=0) == 1
 
 
