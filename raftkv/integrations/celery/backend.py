@@ -159,6 +159,14 @@ class Backend(KeyValueStoreBackend):
         on_interval: Callable[[], Any] | None = None,
     ) -> Any:
         self._ensure_not_eager()
+        meta = self._wait_for_one(task_id, timeout, interval, on_interval)
+        if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
+            on_interval()  # Celery raises the error of a failed parent here, which is the cause of this failure
+        return meta
+
+    def _wait_for_one(
+        self, task_id: str, timeout: float | None, interval: float, on_interval: Callable[[], Any] | None
+    ) -> Any:
         # Most results are written once and soon, so one request waits for the result and brings it.
         first_s = min(interval or 0.5, WAIT_S if timeout is None else timeout)
         begun = monotonic()
@@ -184,7 +192,7 @@ class Backend(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, Any]]:
         self._ensure_not_eager()
         ends_at = None if timeout is None else monotonic() + timeout
-        ids = list(dict.fromkeys(map(str, task_ids)))
+        ids = list(dict.fromkeys(task_ids))
         iterations = 0
         while True:
             names = {task_id: self._prefix + self.get_key_for_task(task_id) for task_id in ids}
