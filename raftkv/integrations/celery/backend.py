@@ -3,68 +3,58 @@
 Each is a key that expires by its lease, and a client that asks for one waits at the cluster instead of polling.
 """
 
-import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
-from time import monotonic, sleep
-from typing import Any, Callable, Final, Iterable, Iterator, cast
+from typing import Any, Callable, Final, Iterable, Iterator, TypeVar, cast
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
+from kombu.utils import json
 
 import raftkv
-from raftkv import Get, ModRevision, Put, Range, RangeResult, exists
-from raftkv.client.process import fork
-from raftkv.client.sansio.txn import Compare
-from raftkv.errors import LeaseNotFound
+from raftkv import Get, KeyValue, ModRevision, Put, Range, RangeResult, exists
+from raftkv.client.process import clock
+from raftkv.client.recipes.base.outages import PAUSE_S
+from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
+from raftkv.errors import Compacted, NoSpace, RaftKVError
+from raftkv.integrations.celery import patience
 from raftkv.integrations.celery.address import find, without_password
+from raftkv.integrations.celery.result_leases import commit, shared_lease
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
-RESULTS_PER_LEASE: Final = 5_000
-LEASE_USED: Final = 0.05
-"""The part of its lifetime for which a lease gets new results. They live longer by as much."""
 READS_MAX: Final = 100  # in one transaction
 KEYS_MAX: Final = 1_000  # in one wait
 WAIT_S: Final = 20.0
 RESULTS_PER_S: Final = 2_000
 """How fast it reads results again that are not ready. One is returned at once, a thousand of them in groups."""
+MISSED_STATES_MAX: Final = 100
+"""So many states of a task that were replaced between two reads are fetched from the history for `on_message`."""
+
+T = TypeVar("T")
+
+_waiting: ContextVar[Deadline | None] = ContextVar("raftkv_result_deadline", default=None)
+"""The deadline of the `get()` for which Celery reads the results of parents at the moment."""
 
 
-class _SharedLease:
-    """A lease for the results of one process. Nothing renews it."""
-
-    def __init__(self, kv: raftkv.Client, ttl_s: float) -> None:
-        self._kv = kv
-        self._ttl_s = ttl_s
-        self._lock = threading.Lock()
-        self._id = self._uses_left = 0
-        self._used_until = 0.0
-
-    def take(self) -> int:
-        """Its id, for one result."""
-        with self._lock:
-            if not self._uses_left or monotonic() > self._used_until:
-                self._used_until = monotonic() + self._ttl_s * LEASE_USED
-                self._id = self._kv.lease_grant(self._ttl_s * (1 + LEASE_USED)).id
-                self._uses_left = RESULTS_PER_LEASE
-            self._uses_left -= 1
-            return self._id
-
-    def forget(self) -> None:
-        """It has ended: somebody has revoked it."""
-        self._uses_left = 0
-
-
-_leases: dict[tuple[raftkv.Client, int, float], _SharedLease] = {}
+@contextmanager
+def _reading_until(deadline: Deadline) -> Iterator[None]:
+    token = _waiting.set(deadline)
+    try:
+        yield
+    finally:
+        _waiting.reset(token)
 
 
 class Backend(KeyValueStoreBackend):
     """`result_backend = "raftkv://..."`."""
 
     supports_autoexpire = True
+    supports_failure_expires = True
     supports_native_join = True
+    supports_result_compression = True
     implements_incr = True
     persistent = True
 
@@ -72,6 +62,7 @@ class Backend(KeyValueStoreBackend):
         super().__init__(app, url=url, expires=expires, **options)
         self.kv, prefix = find(url or "", app.conf.result_backend_transport_options)
         self._prefix = prefix + b"r/"
+        self._patience = patience.of_results(app.conf)
         self._parts = 0  # of the chord that this thread completes
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -81,74 +72,131 @@ class Backend(KeyValueStoreBackend):
         return self.url if include_password else without_password(self.url or "")
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
-        return isinstance(exc, CONNECTION_ERRORS)  # writing a result again changes nothing
+        """For `result_backend_always_retry`. Writing a result again changes nothing."""
+        return isinstance(exc, CONNECTION_ERRORS) and not patience.is_stopping()
+
+    def _encode(self, data: Any) -> Any:
+        if self.encoder is json.dumps:
+            with suppress(Exception):  # kombu raises the error below, as one of its own
+                # A member stores each value twice, so the spaces are left out.
+                return self.content_type, self.content_encoding, json.dumps(data, separators=(",", ":"))
+        return super()._encode(data)
+
+    # Outages. Requests that are given to these methods must be safe to repeat.
+
+    def _patiently(self, what: str, attempt: Callable[[], T]) -> T:
+        """A task waits for the cluster. Other callers, such as a web request, get the error."""
+        return self._patience.repeat(what, attempt) if patience.is_in_task() else attempt()
+
+    def _read_until(self, deadline: Deadline, read: Callable[..., T]) -> T:
+        """Repeat `read(timeout=)` through an outage. Raises Celery's TimeoutError at the deadline."""
+        while True:
+            try:
+                # A result that is there is returned even if the timeout is 0.
+                return read(timeout=min(self.kv._timeout_s, max(deadline.remaining_s, CONFIRM_S)))
+            except RaftKVError as error:
+                # A cluster that has never answered may be a wrong address, and an endless wait would hide that.
+                is_endless = deadline.timeout_s is None
+                if not patience.can_repeat(error) or (is_endless and not self.kv._was_reached):
+                    raise
+                if is_endless and patience.is_stopping():
+                    raise
+                clock.sleep(min(PAUSE_S, deadline.remaining_s))
+                if deadline.has_passed:
+                    raise ResultTimeout(f"The operation timed out. The cluster is away: {error}") from error
+                deadline.log = deadline.log or OutageLog("still waiting for the result of a task")
+                deadline.log.on_failure(error)
 
     # Keys and values.
 
     def get(self, key: bytes) -> bytes | None:
-        return self.kv.get(self._prefix + key)
+        read = partial(self.kv.get, self._prefix + key)
+        deadline = _waiting.get()
+        return self._patiently("read a result", read) if deadline is None else self._read_until(deadline, read)
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        names = [self._prefix + key for key in keys]
-        return [pair and pair.value for pair in self._read(names)[1]]
+        read = partial(self._read, [self._prefix + key for key in keys])
+        return [pair and pair.value for pair in self._patiently("read results", read)[1]]
 
     def set(self, key: bytes, value: str | bytes) -> None:
-        self._with_lease(lambda lease_id: self.kv.put(self._prefix + key, value, lease=lease_id))
+        self._with_lease(partial(self._put, self._prefix + key, value))
 
     def delete(self, key: bytes) -> None:
-        self.kv.delete(self._prefix + key)
+        self._patiently("delete a result", partial(self.kv.delete, self._prefix + key))
 
-    def _read(self, names: list[bytes]) -> tuple[int, list[raftkv.KeyValue | None]]:
-        """A revision before which nothing was missed, and the keys."""
-        revision, pairs = 0, list[raftkv.KeyValue | None]()
+    def _read(self, names: list[bytes], timeout: float | None = None) -> tuple[int, list[KeyValue | None]]:
+        """A revision before which nothing was missed, and the keys. `timeout` is in seconds, for each request."""
+        revision, pairs = 0, list[KeyValue | None]()
         for start in range(0, len(names), READS_MAX):
             page = names[start : start + READS_MAX]
-            result = self.kv.txn().then(*map(Get, page)).commit()
+            result = self.kv.txn().then(*map(Get, page)).commit(timeout=timeout)
             revision = revision or result.revision
             for name, found in zip(page, result.responses, strict=True):
                 assert isinstance(found, RangeResult), "the answer to Get"
-                pairs.append(found.kvs[0] if found.kvs else self.kv.get_kv(name) if found.more else None)
+                if found.more and not found.kvs:
+                    pairs.append(self.kv.get_kv(name, timeout=timeout))
+                else:
+                    pairs.append(found.kvs[0] if found.kvs else None)
         return revision, pairs
 
-    def _shared_lease(self) -> _SharedLease:
-        key = self.kv, fork.generation, self.expires
-        return _leases.get(key) or _leases.setdefault(key, _SharedLease(self.kv, self.expires))
-
-    def _lease_id(self) -> int:
-        return self._shared_lease().take() if self.expires else 0
-
-    def _with_lease(self, write: Callable[[int], Any]) -> Any:
+    def _put(self, key: bytes, value: str | bytes, lease_id: int) -> None:
         try:
-            return write(self._lease_id())
-        except LeaseNotFound:
-            self._shared_lease().forget()
-            return write(self._lease_id())
+            self.kv.put(key, value, lease=lease_id)
+        except NoSpace:
+            commit(self.kv, [], Put(key, value, lease=lease_id))
+
+    def _expiring(self, ttl_s: float | None, write: Callable[[int], T]) -> T:
+        """Call `write` with the id of a lease that lasts for at least `ttl_s` seconds, or with 0 for no limit."""
+        if not ttl_s:
+            return write(0)
+        project = self.task_keyprefix.removesuffix(b"celery-task-meta-")  # Celery's `global_keyprefix`
+        return shared_lease(self.kv, self._prefix + project, ttl_s).use(write)
+
+    def _with_lease(self, write: Callable[[int], T]) -> T:
+        return self._patiently("store a result", partial(self._expiring, self.expires, write))
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        key, value = self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id})
-        if state == states.SUCCESS:
-            self.set(key, value)
+        key, value = self._prefix + self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id})
+        ttl_s = self.expires
+        if state == states.FAILURE and (failure_ttl := self.app.conf.get("result_failure_expires")) is not None:
+            ttl_s = self.prepare_expires(failure_ttl)
+        put = self._put if state == states.SUCCESS else self._put_unless_succeeded
+        store = partial(self._expiring, ttl_s, partial(put, key, value))
+        # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
+        if self.kv._was_reached or patience.is_in_task():
+            self._patience.repeat("store the state of a task", store)
         else:
-            self._set_unless_succeeded(self._prefix + key, value)
+            store()
         return result
 
-    def _set_unless_succeeded(self, key: bytes, value: str | bytes) -> None:
+    def _put_unless_succeeded(self, key: bytes, value: str | bytes, lease_id: int) -> None:
         """The next try of a task can succeed before its RETRY is stored, also between the read and the write here."""
         while True:
             stored = self.kv.get_kv(key)
             if stored is not None and self.decode(stored.value)["status"] == states.SUCCESS:
                 return
             unchanged = ModRevision(key) == (0 if stored is None else stored.mod_revision)
-            if self._with_lease(partial(self._put_if, unchanged, key, value)):
+            if commit(self.kv, [unchanged], Put(key, value, lease=lease_id)):
                 return
 
-    def _put_if(self, condition: Compare, key: bytes, value: str | bytes, lease_id: int) -> bool:
-        return self.kv.txn().if_(condition).then(Put(key, value, lease=lease_id)).commit().succeeded
-
     # Waiting.
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float = 0.5,
+        no_ack: bool = True,
+        on_message: Callable[[Any], Any] | None = None,
+        on_interval: Callable[[], Any] | None = None,
+        callback: Callable[..., Any] | None = None,
+        propagate: bool = True,
+    ) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
+        return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
         self,
@@ -157,27 +205,26 @@ class Backend(KeyValueStoreBackend):
         interval: float = 0.5,
         no_ack: bool = True,
         on_interval: Callable[[], Any] | None = None,
+        on_message: Callable[[Any], Any] | None = None,
     ) -> Any:
         self._ensure_not_eager()
-        meta = self._wait_for_one(task_id, timeout, interval, on_interval)
-        if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
-            on_interval()  # Celery raises the error of a failed parent here, which is the cause of this failure
-        return meta
-
-    def _wait_for_one(
-        self, task_id: str, timeout: float | None, interval: float, on_interval: Callable[[], Any] | None
-    ) -> Any:
+        deadline = Deadline(timeout)
+        meta = None
         # Most results are written once and soon, so one request waits for the result and brings it.
-        first_s = min(interval or 0.5, WAIT_S if timeout is None else timeout)
-        begun = monotonic()
-        if first_s > 0:
+        first_s = min(interval or 0.5, WAIT_S, deadline.remaining_s)
+        if first_s > 0 and on_message is None:
             with suppress(*CONNECTION_ERRORS):
                 pair = self.kv.wait(self._prefix + self.get_key_for_task(task_id), timeout=first_s)
-                if pair and (meta := self.decode_result(pair.value))["status"] in states.READY_STATES:
-                    self._cache[task_id] = meta
-                    return meta
-        left_s = None if timeout is None else timeout - (monotonic() - begun)
-        return next(self.get_many([task_id], timeout=left_s, interval=interval, on_interval=on_interval))[1]
+                meta = pair and self.decode_result(pair.value)
+        if meta and meta["status"] in states.READY_STATES:
+            self._cache[task_id] = meta
+        else:
+            left_s = None if timeout is None else deadline.remaining_s
+            _, meta = next(self.get_many([task_id], left_s, interval, no_ack, on_message, on_interval))
+        if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
+            with _reading_until(deadline):
+                on_interval()  # Celery raises the error of a failed parent here, which is the cause of this failure
+        return meta
 
     def get_many(
         self,
@@ -191,37 +238,50 @@ class Backend(KeyValueStoreBackend):
         READY_STATES: frozenset[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, Any]]:
         self._ensure_not_eager()
-        ends_at = None if timeout is None else monotonic() + timeout
-        ids = list(dict.fromkeys(task_ids))
+        deadline = Deadline(timeout)
+        names = {task_id: self._prefix + self.get_key_for_task(task_id) for task_id in task_ids}
+        seen: dict[str, KeyValue] = {}  # by `on_message`
         iterations = 0
         while True:
-            names = {task_id: self._prefix + self.get_key_for_task(task_id) for task_id in ids}
-            revision, pairs = self._read(list(names.values()))
-            for task_id, pair in zip(ids, pairs, strict=True):
-                meta = pair and self.decode_result(pair.value)
-                if meta and meta["status"] in READY_STATES:
+            revision, pairs = self._read_until(deadline, partial(self._read, list(names.values())))
+            for task_id, pair in zip(list(names), pairs, strict=True):
+                if pair is None:
+                    continue
+                if on_message is not None:
+                    for each in self._states_since(seen.get(task_id), pair, deadline):
+                        on_message(self.decode_result(each.value))
+                    seen[task_id] = pair
+                meta = self.decode_result(pair.value)
+                if meta["status"] in READY_STATES:
                     del names[task_id]
                     self._cache[task_id] = meta
-                    if on_message is not None:
-                        on_message(meta)
                     yield task_id, meta
-            ids, iterations = list(names), iterations + 1
-            if not ids or iterations == max_iterations:
+            iterations += 1
+            if not names or iterations == max_iterations:
                 return
-            if ends_at is not None and monotonic() >= ends_at:
-                raise ResultTimeout("The operation timed out.")
             if on_interval is not None:
-                on_interval()
-            limit_s = WAIT_S if on_interval is None else interval or 0.5
-            if ends_at is not None:
-                limit_s = max(0.001, min(limit_s, ends_at - monotonic()))
+                with _reading_until(deadline):
+                    on_interval()
+            if deadline.has_passed:
+                raise ResultTimeout("The operation timed out.")
+            limit_s = max(0.001, min(WAIT_S if on_interval is None else interval or 0.5, deadline.remaining_s))
             try:
                 self.kv.wait_for(
                     list(names.values())[:KEYS_MAX], until="changed", any=True, after=revision, timeout=limit_s
                 )
             except CONNECTION_ERRORS:
-                continue  # a short wait can fail during an election. The read has the client's whole timeout
-            sleep(min(interval or 0.5, len(ids) / RESULTS_PER_S))
+                continue  # the read finds out whether the cluster is away
+            clock.sleep(min(interval or 0.5, len(names) / RESULTS_PER_S, deadline.remaining_s))
+
+    def _states_since(self, seen: KeyValue | None, newest: KeyValue, deadline: Deadline) -> list[KeyValue]:
+        """The versions of a result after the one that was seen, oldest first."""
+        known = seen.version if seen is not None and seen.create_revision == newest.create_revision else 0
+        found = [newest] if newest.version > known else []
+        with suppress(Compacted):
+            for _ in range(min(newest.version - known - 1, MISSED_STATES_MAX)):
+                earlier = partial(self.kv.range, newest.key, revision=found[-1].mod_revision - 1)
+                found += self._read_until(deadline, earlier).kvs
+        return found[::-1]
 
     # Chords: a key for each part, so that a part which runs again counts once.
 

@@ -1,0 +1,111 @@
+"""How long a worker repeats a request that belongs to a task, while the cluster is away or full.
+
+Celery records a task as failed if its result cannot be stored or its successor cannot be sent. So these requests are
+repeated until they succeed, unless the application has set a limit or the worker shuts down.
+"""
+
+import mmap
+from itertools import count
+from typing import Any, Callable, Final, Mapping, NamedTuple, TypeVar
+
+from celery._state import get_current_worker_task
+from celery.exceptions import Reject
+from celery.signals import worker_shutting_down
+
+from raftkv.client.process import clock
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
+from raftkv.client.recipes.base.waiting import OutageLog
+from raftkv.errors import AnswerDropped, NoSpace, RaftKVError, TooManyLeases
+
+SHUTDOWN_S: Final = 30.0
+"""How long a request is still repeated in a worker that shuts down."""
+NO_LIMIT: Final = float("inf")
+
+T = TypeVar("T")
+
+_stopping = mmap.mmap(-1, 1)
+"""Celery does not tell the processes of a pool about a warm shutdown. They share this byte with their parent."""
+
+
+def _on_shutdown(**_: Any) -> None:
+    _stopping[0] = 1
+
+
+worker_shutting_down.connect(_on_shutdown)
+
+
+def is_stopping() -> bool:
+    """Whether this process belongs to a worker that shuts down."""
+    return bool(_stopping[0])
+
+
+def is_in_task() -> bool:
+    """Whether a worker runs a task in this thread, or reports its end."""
+    task = get_current_worker_task()
+    return task is not None and not task.request.is_eager
+
+
+def can_repeat(error: BaseException) -> bool:
+    """Whether a request that is safe to repeat can succeed later."""
+    return isinstance(error, RaftKVError) and (is_temporary(error) or isinstance(error, AnswerDropped))
+
+
+class Patience(NamedTuple):
+    """The limits in an outage, named as in a `retry_policy` of Celery. Times are in seconds."""
+
+    max_retries: float = NO_LIMIT
+    timeout: float = NO_LIMIT
+    interval_start: float = PAUSE_S
+    interval_step: float = 0.0
+    interval_max: float = NO_LIMIT
+
+    @classmethod
+    def of(cls, policy: Mapping[str, Any]) -> "Patience":
+        """By a `retry_policy`."""
+        return cls(**{name: policy[name] for name in cls._fields if policy.get(name) is not None})
+
+    def repeat(self, what: str, attempt: Callable[[], T]) -> T:
+        """Return what `attempt` returns. `what` it does, for the log.
+
+        Raises its last error at a limit. In a task of a worker that shuts down it raises Reject instead, so that Celery
+        records no failure, and a task with `acks_late` runs again.
+        """
+        begun, retries, log = clock.monotonic(), count(), None
+        while True:
+            try:
+                return attempt()
+            except RaftKVError as error:
+                if not can_repeat(error):
+                    raise
+                waited_s, pause_s = clock.monotonic() - begun, PAUSE_S
+                if is_stopping() and waited_s >= SHUTDOWN_S:
+                    if is_in_task():
+                        raise Reject(f"the worker shuts down, and could not {what}: {error}", requeue=True) from error
+                    raise
+                if not isinstance(error, (NoSpace, TooManyLeases)):  # Celery's limits are for lost connections
+                    retry = next(retries)
+                    if retry >= self.max_retries or waited_s >= self.timeout:
+                        raise
+                    pause_s = min(self.interval_start + retry * self.interval_step, self.interval_max)
+                log = log or OutageLog(f"still trying to {what}")
+                log.on_failure(error)
+                clock.sleep(pause_s)
+
+
+def is_set(conf: Any, name: str) -> bool:
+    """Whether the application gives a setting, even if with the value of Celery's default."""
+    from celery.app.defaults import _TO_OLD_KEY
+
+    names = {name, _TO_OLD_KEY.get(name, name), *conf._to_keys(name)}
+    return any(each in settings for settings in conf.maps[:-1] for each in names)
+
+
+def of_results(conf: Any) -> Patience:
+    """By the settings of the result backend."""
+    patience = Patience.of(conf.result_backend_transport_options.get("retry_policy") or {})
+    limit = conf.result_backend_max_retries
+    if conf.result_backend_always_retry:
+        return patience if limit == NO_LIMIT else patience._replace(max_retries=0)  # Celery counts the retries itself
+    if is_set(conf, "result_backend_always_retry") and "retry_policy" not in conf.result_backend_transport_options:
+        limit = 0
+    return patience._replace(max_retries=min(patience.max_retries, limit))
