@@ -23,4 +23,5 @@ def guard(task: Any) -> "Guarded":
             "this task was not delivered by raftkv: guard() works in the worker, with a broker_url of raftkv://"
         )
     key, revision = token
-    return find(task.app.conf.broker_read_url or task.app.conf.broker_url).kv.guarded(key, revision)
+    conf = task.app.conf
+    return find(conf.broker_read_url, conf.broker_transport_options, conf.broker_use_ssl).kv.guarded(key, revision)

@@ -11,20 +11,18 @@ from raftkv.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-BROKER_OPTIONS: Final = frozenset(
-    ["confirm_publish", "lease_ttl", "timeout", "global_keyprefix", "client_name", "body_encoding", "deadletter_queue"]
-    # kombu reads these itself, and copies a message's retry policy into them.
-    + ["max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout"]
-    + ["errback", "callback", "retry_errors", "on_revive"]
-)
-"""The `broker_transport_options` that are honoured."""
+_RETRY_OPTIONS: Final = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
+_RETRY_HOOKS: Final = ("errback", "callback", "retry_errors", "on_revive")
+_OWN_OPTIONS: Final = ("confirm_publish", "lease_ttl", "timeout", "global_keyprefix", "client_name")
+BROKER_OPTIONS: Final = (*_OWN_OPTIONS, "body_encoding", "deadletter_queue", *_RETRY_OPTIONS, *_RETRY_HOOKS)
+"""The `broker_transport_options` that are honoured. kombu reads those of retries, and copies retry policies there."""
 
 _WITHOUT_EFFECT: Final = {
     "visibility_timeout ack_emulation unacked_key unacked_index_key unacked_mutex_key unacked_mutex_expire "
     "unacked_restore_limit unacked_restore_interval unacked_restore_throttle": (
         "a worker keeps its tasks until it fails, and lease_ttl says when others get them"
     ),
-    "socket_timeout socket_connect_timeout retry_on_timeout": "calls are repeated for as long as the option timeout says",
+    "socket_timeout socket_connect_timeout retry_on_timeout": "the option timeout says how long calls are repeated",
     "socket_keepalive socket_keepalive_options health_check_interval reauth_check_interval max_connections": (
         "the client manages its connections itself"
     ),

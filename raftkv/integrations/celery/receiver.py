@@ -9,6 +9,7 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | w/LEASE | the holder, with its lease |
 | o/LEASE | the holder, without a lease. If there is no w/LEASE, the holder failed, and any other one moves its messages back |
 | f/EXCHANGE | the last message of a fanout exchange. Its consumers watch the key |
+| d/QUEUE | a lasting queue was declared |
 | b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
 
 `take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a
@@ -131,10 +132,10 @@ class Receiver:
         self._pullers.append(puller)
         return puller
 
-    def subscribe(self, queue: str, exchange: str) -> None:
-        """Deliver what is sent to a fanout exchange from now on."""
+    def subscribe(self, queue: str, exchange: str, start_revision: int = 0) -> None:
+        """Deliver what is sent to a fanout exchange from this revision on; 0: from now on."""
         begun: Future[None] = Future()
-        self._loop.call_soon_threadsafe(lambda: self.begin(self._subscribe(queue, exchange, begun)))
+        self._loop.call_soon_threadsafe(lambda: self.begin(self._subscribe(queue, exchange, start_revision, begun)))
         begun.result()
 
     def wake(self, event: asyncio.Event) -> None:
@@ -202,9 +203,10 @@ class Receiver:
             except RaftKVError:
                 pass  # no member has answered within the client's timeout
 
-    async def _subscribe(self, queue: str, exchange: str, begun: "Future[None]") -> None:
+    async def _subscribe(self, queue: str, exchange: str, start_revision: int, begun: "Future[None]") -> None:
         try:
-            async with self.kv.watch(self.prefix + b"f/" + part(exchange), only="put") as watch:
+            key = self.prefix + b"f/" + part(exchange)
+            async with self.kv.watch(key, only="put", start_revision=start_revision) as watch:
                 begun.set_result(None)
                 async for event in watch:
                     self.deliver(Delivery(queue, event.value, f"{event.revision}"))

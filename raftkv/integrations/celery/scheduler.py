@@ -10,7 +10,7 @@ from celery.utils.log import get_logger
 
 from raftkv import Lock
 from raftkv.errors import NotAcquired, RaftKVError
-from raftkv.integrations.celery.address import LEASE_TTL_S, find
+from raftkv.integrations.celery.address import LEASE_TTL_S, find, find_broker
 
 WAIT_S: Final = 5.0
 """For the leadership, before beat looks whether it has to stop."""
@@ -27,9 +27,14 @@ class Scheduler(beat.Scheduler):
     """
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
-        urls = [str(url or "") for url in (app.conf.broker_write_url or app.conf.broker_url, app.conf.result_backend)]
-        url = next((url for url in urls if url.startswith("raftkv")), "")
-        self.kv, prefix = find(url, app.conf.broker_transport_options if url == urls[0] else None)
+        broker, backend = app.conf.broker_write_url or "", str(app.conf.result_backend or "")
+        broker = broker if isinstance(broker, str) else ";".join(broker)
+        if broker.startswith("raftkv"):
+            self.kv, prefix = find_broker(broker, app.conf.broker_transport_options, app.conf.broker_use_ssl)
+        elif backend.startswith("raftkv"):
+            self.kv, prefix = find(backend, None, app.conf.get("redis_backend_use_ssl"))
+        else:
+            self.kv, prefix = find("")
         self._prefix = prefix + b"beat/"
         self._ttl_s = (app.conf.broker_transport_options or {}).get("lease_ttl", LEASE_TTL_S)
         self._lock: Lock | None = None

@@ -2,6 +2,7 @@
 
 import atexit
 import socket
+import sys
 import threading
 from collections import deque
 from concurrent.futures import Future
@@ -11,19 +12,21 @@ from os import urandom
 from queue import Empty, SimpleQueue
 from time import monotonic, time_ns
 from typing import Any, Callable, Final, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import msgpack
-from kombu.exceptions import BatchPublishError, OperationalError
+from kombu.exceptions import BatchPublishError, ChannelError, OperationalError
 from kombu.log import get_logger
 from kombu.transport import virtual
-from kombu.utils.json import JSONEncoder, object_hook
+from kombu.utils.json import JSONEncoder
 
 import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery.address import LEASE_TTL_S, find, without_password
+from raftkv.integrations.celery import hooks, messages
+from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
+from raftkv.integrations.celery.options import check_options
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
 
 UNCONFIRMED_MAX: Final = 1_000
@@ -55,20 +58,37 @@ _default = JSONEncoder().default
 
 
 def _pack(message: dict[str, Any]) -> bytes:
-    packed: bytes = msgpack.packb(message, default=_default)
+    try:
+        packed: bytes = msgpack.packb(message, default=_default)
+    except (UnicodeEncodeError, OverflowError, TypeError):
+        packed = msgpack.packb(messages.packable(message), default=_default)
     return FRESH + packed
 
 
 def unpack(delivery: Delivery) -> dict[str, Any]:
     """The message as kombu knows it."""
     again = delivery.value.startswith(DELIVERED_AGAIN)
-    message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=object_hook, strict_map_key=False)
+    message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=messages.restored, strict_map_key=False)
     message["properties"]["delivery_tag"] = delivery.tag  # a message in two queues would have one tag otherwise
     if again:
         message["properties"]["delivery_info"]["redelivered"] = True
-    if delivery.token is not None:
+    if delivery.token is not None and messages.is_task(message):
         message["headers"]["raftkv_token"] = delivery.token
     return message
+
+
+def _is_transient(message: dict[str, Any]) -> bool:
+    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
+
+
+def _rpc_expires_s(queue: str, message: dict[str, Any]) -> float | None:
+    """`result_expires`, if the message is a result of the backend rpc://. Nobody may ever read it."""
+    if "celery.backends.rpc" not in sys.modules or not messages.is_rpc_result(queue, message):
+        return None
+    from celery import current_app
+    from celery.backends.rpc import RPCBackend
+
+    return current_app.backend.expires if isinstance(current_app.backend, RPCBackend) else None
 
 
 class Write(NamedTuple):
@@ -292,8 +312,7 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: "Transport", **options: Any) -> None:
         super().__init__(connection, **options)
-        self._exchanges: dict[str, str] = {}
-        """Of the queues that are bound to a fanout exchange."""
+        self._exchanges = connection.fanout_exchanges
         self._transient: set[str] = set()
         """Queues that end with this connection."""
 
@@ -306,6 +325,25 @@ class Channel(virtual.Channel):
 
     # Publishing.
 
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> Any:
+        if exchange and exchange.endswith(".pidbox") and len(message["body"]) > BYTES_MAX:
+            messages.compress(message)
+            try:
+                return super().basic_publish(message, exchange, routing_key, **options)
+            except (errors.ValueTooLarge, errors.RequestTooLarge) as error:
+                if not exchange.startswith("reply."):
+                    raise
+                message["body"] = self.decode_body(message["body"], self.body_encoding)
+                messages.replace_reply(message, error)  # without a reply, the worker would seem to be gone
+        elif exchange and exchange not in self.state.exchanges and not self._has_bindings(exchange):
+            # Celery does not declare the exchange of a Broadcast, and only fanout exchanges store no bindings.
+            self._inplace_augment_message(message, exchange, routing_key)
+            self._put_fanout(exchange, message, routing_key)
+            if self.deadletter_queue is None:
+                return None
+            message["body"] = self.decode_body(message["body"], self.body_encoding)
+        return super().basic_publish(message, exchange, routing_key, **options)
+
     def _put(
         self, queue: str, message: dict[str, Any], _publish_batch: PublishBatch | None = None, **options: Any
     ) -> None:
@@ -316,12 +354,31 @@ class Channel(virtual.Channel):
         )
         lease_id = self.connection.leases.get(queue, 0)
         write = Write(self._prefix(b"q", queue) + order, _pack(message), lease_id)
-        if _publish_batch is not None:
+        if expires_s := _rpc_expires_s(queue, message):
+            self._put_expiring(write, expires_s)
+        elif _publish_batch is not None:
             _publish_batch.add(write)
+        elif self.confirm_publish and len(write.value) > BYTES_MAX and _is_transient(message):
+            sender_of(self.connection.kv).send(write).result()  # it may be too large, and the caller has to know
         else:
-            self.connection.send(
-                write, self.confirm_publish and message["properties"].get("delivery_mode") != TRANSIENT
-            )
+            self.connection.send(write, self.confirm_publish and not _is_transient(message))
+
+    def _put_expiring(self, write: Write, expires_s: float) -> None:
+        from raftkv.integrations.celery.backend import with_result_lease  # it imports this module
+
+        kv = self.connection.kv
+        with_result_lease(kv, self.connection.prefix, expires_s, lambda lease: kv.put(*write[:2], lease=lease))
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        held = self.puller.held.get(delivery_tag) if requeue and "celery.backends.rpc" in sys.modules else None
+        if held is not None:
+            # rpc:// gives a result back whenever its state is read. A message that moves back has no lease.
+            _, name, order = held.key.rsplit(b"/", 2)
+            queue = unquote(name.decode())
+            if expires_s := _rpc_expires_s(queue, unpack(Delivery(queue, held.value, delivery_tag))):
+                self._put_expiring(Write(self._prefix(b"q", queue) + order, held.value, 0), expires_s)
+                requeue = False
+        super().basic_reject(delivery_tag, requeue)
 
     def _put_fanout(self, exchange: str, message: dict[str, Any], routing_key: str, **options: Any) -> None:
         self.connection.send(Write(self._prefix(b"f", exchange)[:-1], _pack(message), 0), self.confirm_publish)
@@ -338,10 +395,44 @@ class Channel(virtual.Channel):
     def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **options: Any) -> None:
         if auto_delete or exclusive:
             self._transient.add(queue)
+        elif queue not in self.connection.queues:
+            kv, key = self.connection.kv, self._prefix(b"d", queue)[:-1]
+            if kv.get(key) is None:
+                with suppress(errors.NoSpace):  # workers have to start, to empty the queues
+                    kv.put(key, b"")
+        self.connection.queues.add(queue)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        if passive and queue and self._has_queue(queue):
+            return virtual.base.queue_declare_ok_t(queue, self._size(queue), 0)  # kombu would declare it
+        if passive:
+            raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
+        return super().queue_declare(queue, **options)
+
+    def _has_queue(self, queue: str, **options: Any) -> bool:
+        kv, bindings = self.connection.kv, self._prefix(b"b")
+        if queue in self._transient or kv.get(self._prefix(b"d", queue)[:-1]) is not None or self._size(queue):
+            return True
+        # Queues of other connections that end with their consumer, and those of workers up to 0.3.2, have only these.
+        return any(pair.key[len(bindings) :].split(b"/")[1:2] == [part(queue)] for pair in kv.get_prefix(bindings))
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
+        if if_empty and self._size(queue):
+            return
+        is_bound = any(self.state.queue_bindings(queue))
+        super().queue_delete(queue, if_unused, **options)
+        if not is_bound:  # kombu deletes messages only with a binding
+            self._purge(queue)
+        if queue not in self._transient:
+            self.connection.kv.delete(self._prefix(b"d", queue)[:-1])
+        self._transient.discard(queue)
+        self.connection.queues.discard(queue)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
             self._exchanges[queue] = exchange
+            page = self.connection.kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
+            self.connection.bound_at[queue] = page.revision
             return
         kv, key = self.connection.kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
         if queue in self._transient:
@@ -361,6 +452,11 @@ class Channel(virtual.Channel):
                 self.connection.leases[queue] = pair.lease
             self.connection.tables[exchange] = monotonic(), table
         return table
+
+    def _has_bindings(self, exchange: str) -> bool:
+        if not self.connection.tables.get(exchange, (0.0, []))[1]:
+            self.connection.tables.pop(exchange, None)  # the first binding may be new
+        return bool(self.get_table(exchange))
 
     def _lookup(self, exchange: str, routing_key: str, default: str | None = None) -> list[str]:
         if (
@@ -390,7 +486,11 @@ class Channel(virtual.Channel):
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **options)
         if queue in self._exchanges:
-            self.connection.receiver.subscribe(queue, self._exchanges[queue])
+            receiver, bound_at = self.connection.receiver, self.connection.bound_at.pop(queue, None)
+            try:  # the first consumer gets what was sent since the queue was bound
+                receiver.subscribe(queue, self._exchanges[queue], 0 if bound_at is None else bound_at + 1)
+            except errors.WatchCompacted:
+                receiver.subscribe(queue, self._exchanges[queue])
         else:
             self.puller.consume(queue, no_ack)
 
@@ -429,7 +529,16 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        self.kv, self.prefix = find(client.hostname or "", client.transport_options)
+        hooks.adopt(client)
+        hooks.allow_mingle_and_gossip()
+        check_options("broker_transport_options", client.transport_options)
+        self.kv, self.prefix = find_broker(self._with_login(client.hostname), client.transport_options, client.ssl)
+        self.queues: set[str] = set()
+        """Those that this connection has declared."""
+        self.fanout_exchanges: dict[str, str] = {}
+        """Of the queues that are bound to one."""
+        self.bound_at: dict[str, int] = {}
+        """The revision at which such a queue was bound, until it has a consumer."""
         self.tables: dict[str, tuple[float, list[Any]]] = {}
         self.leases: dict[str, int] = {}
         """Of queues that end with their consumer: their messages do, too."""
@@ -439,10 +548,15 @@ class Transport(virtual.Transport):
         return raftkv.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        return uri if include_password else without_password(uri, mask)
+        return self._with_login(uri) if include_password else without_password(self._with_login(uri), mask)
+
+    def _with_login(self, url: str) -> str:
+        user, password = (quote(text or "", safe="") for text in (self.client.userid, self.client.password))
+        return str(parse(url)._replace(login=f"{user}:{password}" if password else user))
 
     def establish_connection(self) -> Any:
-        self.kv.ping(timeout=self.client.connect_timeout or None)
+        # kombu tries other URLs only until `connect_timeout` has passed, so each one gets a share.
+        self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
         return super().establish_connection()
 
     @cached_property

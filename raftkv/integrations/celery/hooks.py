@@ -1,0 +1,94 @@
+"""What Celery and kombu offer no interface for: URLs with several members, and mingle and gossip.
+
+kombu parses a URL itself when it fails over and when it hides a password, and fails at several members. So those
+functions are wrapped. The wrappers pass the URLs of all other brokers on unchanged.
+"""
+
+import sys
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Callable
+from urllib.parse import unquote
+
+import kombu.connection
+import kombu.utils.url
+
+import raftkv.integrations.celery.alias  # noqa: F401  # a failover finds the transport by its scheme
+from raftkv.errors import ConfigError
+from raftkv.integrations.celery.address import NOT_ENCODED, parse, without_password
+
+
+class _Alternate(str):
+    """A URL to fail over to. Its text has no password, because `inspect stats` shows it."""
+
+    url: str
+
+
+def _is_ours(url: object) -> bool:
+    return isinstance(url, str) and url.lstrip().startswith(("raftkv://", "raftkv+"))
+
+
+def _move_login(connection: Any) -> None:
+    """`hostname` becomes a URL without the login. Celery shows `hostname`, and hides `password`. Raises ConfigError."""
+    text = connection.hostname or ""
+    url = parse(text.strip())
+    if "://" not in text:
+        if _is_ours(first := connection._initial_params["hostname"]):  # a failover to a bare HOST:PORT
+            url = parse(first)._replace(hosts=url.hosts)
+        else:  # kombu has parsed the URL, or the program gave the parts
+            port = f":{connection.port}" if connection.port and url.hosts and ":" not in url.hosts else ""
+            url = url._replace(hosts=url.hosts + port, path=url.path or connection.virtual_host.strip("/"))
+    if url.login:
+        user, _, password = url.login.partition(":")
+        connection.userid, connection.password = unquote(user), unquote(password)
+    port = url.hosts.partition(",")[0].rpartition(":")[2]
+    connection.port = int(port) if port.isdecimal() else None
+    connection.hostname, connection.uri_prefix = str(url._replace(login="")), None
+
+
+def adopt(connection: Any) -> None:
+    """Take the passwords out of all that a connection of kombu shows. Raises ConfigError."""
+    if any("@" in url and "://" not in url for url in connection.alt):
+        raise ConfigError(NOT_ENCODED)  # kombu has split the URL at a semicolon in the password
+    _move_login(connection)
+    for index, url in enumerate(connection.alt):
+        if not isinstance(url, _Alternate):
+            if _is_ours(url):
+                parse(url.strip())  # an invalid URL is refused now, and not in an outage
+            connection.alt[index] = hidden = _Alternate(without_password(url))
+            hidden.url = url
+
+
+def allow_mingle_and_gossip() -> None:
+    """A worker asks for the transport just before it looks into these tables. Other programs do not load them."""
+    for module, step in (("mingle", "Mingle"), ("gossip", "Gossip")):
+        if loaded := sys.modules.get(f"celery.worker.consumer.{module}"):
+            getattr(loaded, step).compatible_transports.add("raftkv")
+
+
+def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    original = getattr(owner, name)
+    setattr(owner, name, wraps(original)(lambda *args, **options: wrapper(original, *args, **options)))
+
+
+def _parse_url(original: Callable[..., Any], url: str) -> Any:
+    url = url.url if isinstance(url, _Alternate) else url
+    return {"transport": "raftkv", "hostname": url} if _is_ours(url) else original(url)
+
+
+def _init_params(original: Callable[..., None], connection: Any, *args: Any, **options: Any) -> None:
+    original(connection, *args, **options)
+    if connection.transport_cls == "raftkv":
+        with suppress(ConfigError):  # `adopt` raises it, when the connection is used
+            _move_login(connection)
+
+
+def _sanitize_url(original: Callable[..., Any], url: Any, *args: Any, **options: Any) -> Any:
+    return without_password(url, *args, **options) if _is_ours(url) else original(url, *args, **options)
+
+
+_wrap(kombu.connection, "parse_url", _parse_url)
+_wrap(kombu.connection.Connection, "_init_params", _init_params)
+_wrap(kombu.utils.url, "sanitize_url", _sanitize_url)
+if hasattr(_reports := sys.modules.get("celery.app.utils"), "sanitize_url"):  # since Celery 5.7
+    _wrap(_reports, "sanitize_url", _sanitize_url)

@@ -1,0 +1,63 @@
+"""Messages that cannot be stored as they are: values that msgpack refuses, and large ones of remote control."""
+
+import json
+import re
+from typing import Any, Final
+
+from kombu import compression, serialization
+from kombu.utils.json import object_hook
+
+_AS_JSON: Final = "__raftkv_json__"
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_QUEUE_OF_CLIENT: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def packable(value: Any, name: object = None) -> Any:
+    """A copy in which JSON holds what msgpack cannot: file names that are not UTF-8, and integers above 64 bits."""
+    if isinstance(value, dict):
+        return {_escaped(key) if isinstance(key, str) else key: packable(each, key) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [packable(each) for each in value]
+    if isinstance(value, str) and _SURROGATE.search(value):
+        # Celery only shows these two. As text, workers of all versions can read them.
+        return _escaped(value) if name in ("argsrepr", "kwargsrepr") else {_AS_JSON: json.dumps(value)}
+    if isinstance(value, int) and not -(2**63) <= value < 2**64:
+        return {_AS_JSON: json.dumps(value)}
+    return value
+
+
+def restored(value: dict[Any, Any]) -> Any:
+    """The reverse of `packable` and of kombu's encoder, for each dict that msgpack reads."""
+    return json.loads(value[_AS_JSON]) if _AS_JSON in value else object_hook(value)
+
+
+def _escaped(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def is_task(message: dict[str, Any]) -> bool:
+    """The first version of Celery's protocol has no headers, only these properties."""
+    return "task" in message["headers"] or {"reply_to", "correlation_id"} <= message["properties"].keys()
+
+
+def is_rpc_result(queue: str, message: dict[str, Any]) -> bool:
+    """Whether it has the form of a result of the backend rpc://, which names its queues by UUIDs."""
+    return (
+        not is_task(message) and "correlation_id" in message["properties"] and bool(_QUEUE_OF_CLIENT.fullmatch(queue))
+    )
+
+
+def compress(message: dict[str, Any]) -> None:
+    """kombu reverses it by the header. With bzip2, the 50,000 revoked ids that mingle may send fit into 1 MiB."""
+    if "compression" not in message["headers"]:
+        message["body"], message["headers"]["compression"] = compression.compress(message["body"], "bzip2")
+
+
+def replace_reply(message: dict[str, Any], error: Exception) -> None:
+    """Make a reply of remote control say why it cannot be sent, in the form of Celery's own errors."""
+    body, content_type = message["body"], message["content-type"]
+    if method := message["headers"].pop("compression", None):
+        body = compression.decompress(body, method)
+    workers = serialization.loads(body, content_type, message["content-encoding"], force=True)
+    reply = {worker: {"error": f"the reply is too large for raftkv, even compressed: {error}"} for worker in workers}
+    message["body"] = serialization.dumps(reply, serialization.registry.type_to_name[content_type])[2]
