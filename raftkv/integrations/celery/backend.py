@@ -21,8 +21,9 @@ from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
 from raftkv.errors import Compacted, NoSpace, RaftKVError
 from raftkv.integrations.celery import patience
-from raftkv.integrations.celery.address import find, without_password
+from raftkv.integrations.celery.address import without_password
 from raftkv.integrations.celery.result_leases import commit, shared_lease
+from raftkv.integrations.celery.result_options import find_backend
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
 READS_MAX: Final = 100  # in one transaction
@@ -60,7 +61,7 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, app: Any, url: str | None = None, expires: Any = None, **options: Any) -> None:
         super().__init__(app, url=url, expires=expires, **options)
-        self.kv, prefix = find(url or "", app.conf.result_backend_transport_options)
+        self.kv, prefix = find_backend(url or "", app.conf)
         self._prefix = prefix + b"r/"
         self._patience = patience.of_results(app.conf)
         self._parts = 0  # of the chord that this thread completes

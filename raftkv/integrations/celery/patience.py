@@ -92,12 +92,13 @@ class Patience(NamedTuple):
                 clock.sleep(pause_s)
 
 
-def is_set(conf: Any, name: str) -> bool:
-    """Whether the application gives a setting, even if with the value of Celery's default."""
-    from celery.app.defaults import _TO_OLD_KEY
-
-    names = {name, _TO_OLD_KEY.get(name, name), *conf._to_keys(name)}
-    return any(each in settings for settings in conf.maps[:-1] for each in names)
+def when_publishing(attempt: Callable[[], T]) -> T:
+    """Make a request for a message. A task repeats it, unless the application has its own settings for that."""
+    if not is_in_task():
+        return attempt()
+    conf = get_current_worker_task().app.conf
+    is_limited = not conf.task_publish_retry or conf.value_set_for("task_publish_retry_policy")
+    return Patience(max_retries=0 if is_limited else NO_LIMIT).repeat("send a message", attempt)
 
 
 def of_results(conf: Any) -> Patience:
@@ -106,6 +107,9 @@ def of_results(conf: Any) -> Patience:
     limit = conf.result_backend_max_retries
     if conf.result_backend_always_retry:
         return patience if limit == NO_LIMIT else patience._replace(max_retries=0)  # Celery counts the retries itself
-    if is_set(conf, "result_backend_always_retry") and "retry_policy" not in conf.result_backend_transport_options:
+    if (
+        conf.value_set_for("result_backend_always_retry")
+        and "retry_policy" not in conf.result_backend_transport_options
+    ):
         limit = 0
     return patience._replace(max_retries=min(patience.max_retries, limit))

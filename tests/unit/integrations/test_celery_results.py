@@ -1,0 +1,280 @@
+"""Celery's result backend on a cluster in memory: errors, progress, leases, outages, a full store and options."""
+
+import logging
+from collections import Counter
+from contextlib import contextmanager
+from uuid import uuid4
+
+import pytest
+
+pytest.importorskip("celery")
+
+from celery import Celery
+from celery.app.trace import build_tracer
+from celery.exceptions import BackendStoreError, ChordError, Reject
+from celery.exceptions import TimeoutError as ResultTimeout
+
+import raftkv
+from raftkv.client.process import clock
+from raftkv.common.limits import Limits
+from raftkv.integrations.celery import address, options, patience, result_leases
+from raftkv.testing import Cluster
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
+
+URL = "raftkv://127.0.0.1:1"
+DAY_S = 86_400
+
+
+@pytest.fixture
+def cluster(request, monkeypatch):
+    cluster = Cluster(Limits(map_bytes=2**26, **getattr(request, "param", {})), upkeep=False, paced=False)
+    cluster.take_over(monkeypatch.setattr)
+    monkeypatch.setattr(address, "_addresses", {})
+    monkeypatch.setattr(result_leases, "_leases", {})
+    options._warn_once.cache_clear()
+    yield cluster
+    cluster.close()
+
+
+def new_app(url=URL, **settings):
+    app = Celery("results", broker=url, backend=url, set_as_current=False)
+    app.conf.update(settings)
+    return app
+
+
+def after(seconds, action, monkeypatch):
+    """Call `action` in the first pause of a client after so many seconds."""
+    due_at, sleep, pending = clock.monotonic() + seconds, clock.sleep, [action]
+
+    def sleep_and_act(seconds):
+        sleep(seconds)
+        if pending and clock.monotonic() >= due_at:
+            pending.pop()()
+
+    monkeypatch.setattr(clock, "sleep", sleep_and_act)
+
+
+def run_task(app, body, **request):
+    """As a worker does. Returns the result."""
+    task = app.task(name="work", shared=False, lazy=False)(lambda: body())
+    build_tracer("work", task, app=app)("id", (), {}, {"id": "id", "delivery_info": {}, **request})
+    return app.AsyncResult("id")
+
+
+def set_full(cluster, is_full=True):
+    cluster.answer([ALARM, 0, 1, NOSPACE, is_full])
+
+
+@contextmanager
+def lasts(at_least_s, at_most_s):
+    """In virtual time."""
+    begun = clock.monotonic()
+    yield
+    assert at_least_s <= clock.monotonic() - begun <= at_most_s
+
+
+@pytest.mark.parametrize("state", [None, "STARTED"])
+def test_a_failed_chord_raises_the_error_of_its_part(cluster, monkeypatch, state):
+    app = new_app()
+    result = app.AsyncResult("body", parent=app.GroupResult("group", [app.AsyncResult("part")]))
+    if state:
+        app.backend.store_result("body", None, state)
+    wait = type(app.backend.kv).wait
+
+    def fail_and_wait(kv, *arguments, **named):
+        app.backend.mark_as_failure("part", KeyError("model"))
+        app.backend.mark_as_failure("body", ChordError("a part has failed"))
+        return wait(kv, *arguments, **named)
+
+    monkeypatch.setattr(type(app.backend.kv), "wait", fail_and_wait)
+    with pytest.raises(KeyError):
+        result.get(timeout=5)
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_on_message_gets_each_state_once_and_in_order(cluster, is_group):
+    app, seen, task_id = new_app(), [], uuid4()
+    result = app.AsyncResult(task_id)
+    for step in (0, 1):
+        app.backend.store_result(task_id, step, "PROGRESS")
+
+    def on_message(meta):
+        seen.append(meta["result"])
+        if meta["result"] == 1:
+            for step, state in enumerate(["PROGRESS", "PROGRESS", "SUCCESS"], 2):
+                app.backend.store_result(task_id, step, state)
+
+    waited_for = app.GroupResult("group", [result]) if is_group else result
+    assert waited_for.get(timeout=5, on_message=on_message) == ([4] if is_group else 4)
+    assert seen == [0, 1, 2, 3, 4]
+
+
+def keys_by_lease(app):
+    return Counter(pair.lease for pair in app.backend.kv.get_prefix("celery/r/"))
+
+
+def test_short_lived_processes_share_leases_and_no_result_expires_early(cluster):
+    app = new_app(result_expires=1_000)
+    for number in range(130):
+        result_leases._leases.clear()  # as in a new process
+        app.backend.store_result(f"{number}", number, "SUCCESS")
+        lease_id = app.backend.kv.get_kv(f"celery/r/celery-task-meta-{number}").lease
+        assert 1_000 <= app.backend.kv.lease_ttl(lease_id).ttl <= 1_051
+        cluster.advance(1)
+    assert len(app.backend.kv.leases()) == 3
+    cluster.advance(1_051)
+    assert not keys_by_lease(app)
+
+
+@pytest.mark.parametrize(("cluster", "keys_max"), [({}, 21), ({"lease_keys_max": 8}, 8)], indirect=["cluster"])
+def test_a_lease_gets_no_more_keys_than_it_may(cluster, monkeypatch, keys_max):
+    monkeypatch.setattr(result_leases, "RESULTS_PER_LEASE", 20)
+    app, processes = new_app(), [{}, {}, {}]
+    for number in range(100):
+        monkeypatch.setattr(result_leases, "_leases", processes[number % 3])
+        app.backend.store_result(f"{number}", number, "SUCCESS")
+    assert max(keys_by_lease(app).values()) <= keys_max
+    assert keys_by_lease(app).total() == 101
+    assert len(app.backend.kv.leases()) <= 16
+
+
+def test_a_process_that_loses_the_race_for_a_new_lease_leaves_none(cluster, monkeypatch):
+    app, commit = new_app(), result_leases.commit
+
+    def come_second(*arguments):
+        monkeypatch.setattr(result_leases, "commit", commit)
+        result_leases.SharedLease(app.backend.kv, b"celery/r/leases/86400000", DAY_S).take()
+        return commit(*arguments)
+
+    monkeypatch.setattr(result_leases, "commit", come_second)
+    app.backend.store_result("id", 1, "SUCCESS")
+    assert len(app.backend.kv.leases()) == 1
+
+
+def test_a_revoked_lease_is_replaced(cluster):
+    app = new_app()
+    for number in range(4):
+        app.backend.store_result("id", number, "SUCCESS")
+        assert app.AsyncResult("id").get(timeout=0) == number
+        cluster.end_lease(*app.backend.kv.leases())
+
+
+@pytest.mark.parametrize("seconds", [3, 45, 140, 1_000])
+def test_a_task_that_succeeds_in_an_outage_is_recorded(cluster, monkeypatch, seconds):
+    after(seconds, cluster.reconnect, monkeypatch)
+    assert run_task(new_app(), cluster.disconnect).state == "SUCCESS"
+
+
+@pytest.mark.parametrize(
+    ("settings", "attempts", "error"),
+    [
+        ({"result_backend_always_retry": False}, 1, raftkv.Unreachable),
+        ({"result_backend_max_retries": 2}, 3, raftkv.Unreachable),
+        ({"result_backend_always_retry": True, "result_backend_max_retries": 2}, 3, BackendStoreError),
+        ({"result_backend_transport_options": {"retry_policy": {"max_retries": 1}}}, 2, raftkv.Unreachable),
+        ({"result_backend_transport_options": {"retry_policy": {"timeout": 100}}}, 4, raftkv.Unreachable),
+    ],
+)
+def test_the_limits_of_the_application_hold(cluster, settings, attempts, error):
+    app = new_app(**settings)
+    app.backend.store_result("id", None, "STARTED")
+    cluster.disconnect()
+    with lasts(30 * attempts - 1, 31 * attempts), pytest.raises(error):
+        app.backend.store_result("id", 1, "SUCCESS")
+
+
+def test_a_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
+    app = new_app()
+    monkeypatch.setattr(patience, "_stopping", bytearray(1))
+    after(100, patience._on_shutdown, monkeypatch)
+    with lasts(100, 160), pytest.raises(Reject) as rejected:
+        run_task(app, cluster.disconnect)
+    cluster.reconnect()
+    assert rejected.value.requeue
+    assert app.AsyncResult("id").state == "PENDING"
+
+
+WAITS = {
+    "get": lambda app, timeout: [app.AsyncResult("id").get(timeout=timeout)],
+    "join": lambda app, timeout: app.ResultSet([app.AsyncResult("id")]).join(timeout=timeout),
+    "join_native": lambda app, timeout: app.ResultSet([app.AsyncResult("id")]).join_native(timeout=timeout),
+    "get_many": lambda app, timeout: [meta["result"] for _, meta in app.backend.get_many(["id"], timeout=timeout)],
+}
+
+
+@pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
+def test_a_wait_keeps_its_timeout_in_an_outage(cluster, monkeypatch, wait):
+    app = new_app()
+    app.backend.store_result("id", 7, "SUCCESS")
+    cluster.disconnect()
+    for timeout in (0, 2, 100):
+        with lasts(timeout, timeout + 2), pytest.raises(ResultTimeout):
+            wait(app, timeout)
+    for timeout in (300, None):
+        cluster.disconnect()
+        after(140, cluster.reconnect, monkeypatch)
+        assert wait(app, timeout) == [7]
+
+
+def test_the_timeout_holds_while_parents_are_read(cluster, monkeypatch):
+    app = new_app()
+    with lasts(2, 4), pytest.raises(ResultTimeout):
+        app.backend.wait_for("id", 2, on_interval=lambda: (cluster.disconnect(), app.AsyncResult("parent").state))
+
+
+@pytest.mark.parametrize("state", ["STARTED", "RETRY", "FAILURE", "SUCCESS"])
+def test_a_full_cluster_stores_results_from_its_reserve(cluster, state):
+    app = new_app()
+    set_full(cluster)
+    with lasts(0, 0.5):
+        app.backend.store_result("id", KeyError() if state in ("RETRY", "FAILURE") else 1, state)
+    assert app.AsyncResult("id").state == state
+
+
+def test_without_a_reserve_a_result_waits_for_space(cluster, monkeypatch):
+    async def refuse(kv, command, refusal):
+        raise refusal
+
+    monkeypatch.setattr(result_leases.reserve, "_from_reserve", refuse)
+    after(200, lambda: set_full(cluster, False), monkeypatch)
+    with lasts(200, 202):
+        assert run_task(new_app(result_backend_max_retries=1), lambda: set_full(cluster)).state == "SUCCESS"
+
+
+def test_settings_for_results_are_honoured(cluster, caplog):
+    transport_options = {"global_keyprefix": "shop", "result_chord_ordered": True, "retry_policy": {"timeout": 5}}
+    app = new_app(
+        result_backend_transport_options=transport_options, result_failure_expires=10, result_compression="zlib"
+    )
+    app.backend.store_result("good", "a" * 10_000, "SUCCESS")
+    app.backend.mark_as_failure("bad", KeyError())
+    assert all(pair.key.startswith(b"celery/r/shop_") for pair in app.backend.kv.get_prefix(""))
+    assert len(app.backend.kv.get("celery/r/shop_celery-task-meta-good")) < 500
+    assert app.AsyncResult("bad").state == "FAILURE"
+    cluster.advance(12)
+    assert (app.AsyncResult("good").result, app.AsyncResult("bad").state) == ("a" * 10_000, "PENDING")
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_each_other_setting_of_redis_is_named_in_a_warning(cluster, caplog):
+    from celery.app.defaults import NAMESPACES
+
+    names = [f"redis_{name}" for name in NAMESPACES["redis"] if name not in ("__old__", "backend_use_ssl")]
+    transport_options = {"visibility_timeout": 1, "retry_policy": {"errback": print}}
+    url = f"{URL}?socket_keepalive_options=1"
+    assert new_app(url, **dict.fromkeys(names, "secret"), result_backend_transport_options=transport_options).backend
+    for name in (*names, "visibility_timeout", "errback", "socket_keepalive_options"):
+        assert name in caplog.text
+    assert "secret" not in caplog.text
+
+
+def test_redis_backend_use_ssl_is_not_ignored(cluster):
+    with pytest.raises(raftkv.ConfigError, match="ssl_ciphers"):
+        assert new_app(redis_backend_use_ssl={"ssl_ciphers": "x"}).backend
+
+
+@pytest.mark.parametrize("password", ["sesame", "sesame#sesame", "sesame?sesame", "sesame,a:sesame", "sesame@sesame"])
+def test_a_report_shows_no_password(cluster, password):
+    app = new_app(f"raftkv://root:{password}@127.0.0.1:1,127.0.0.1:2/shop")
+    assert "sesame" not in app.bugreport() + app.backend.as_uri()
