@@ -95,7 +95,7 @@ class SharedLease:
         if current is None or current.lease in (0, self._refused_id) or int(current.value) >= RESULTS_PER_LEASE:
             return 0.0
         try:
-            return self._kv.lease_ttl(current.lease).ttl - self._ttl_s - MARGIN_S
+            return self._kv.lease_ttl(current.lease).remaining - self._ttl_s - MARGIN_S
         except LeaseNotFound:
             return 0.0
 

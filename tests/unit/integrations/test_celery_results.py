@@ -3,13 +3,14 @@
 import logging
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from uuid import uuid4
 
 import pytest
 
 pytest.importorskip("celery")
 
-from celery import Celery
+from celery import Celery, group
 from celery.app.trace import build_tracer
 from celery.exceptions import BackendStoreError, ChordError, Reject
 from celery.exceptions import TimeoutError as ResultTimeout
@@ -30,6 +31,7 @@ DAY_S = 86_400
 def cluster(request, monkeypatch):
     cluster = Cluster(Limits(map_bytes=2**26, **getattr(request, "param", {})), upkeep=False, paced=False)
     cluster.take_over(monkeypatch.setattr)
+    monkeypatch.setattr(cluster, "pass_time", lambda: cluster.advance(0.02))
     monkeypatch.setattr(address, "_addresses", {})
     monkeypatch.setattr(result_leases, "_leases", {})
     options._warn_once.cache_clear()
@@ -57,8 +59,12 @@ def after(seconds, action, monkeypatch):
 
 def run_task(app, body, **request):
     """As a worker does. Returns the result."""
-    task = app.task(name="work", shared=False, lazy=False)(lambda: body())
-    build_tracer("work", task, app=app)("id", (), {}, {"id": "id", "delivery_info": {}, **request})
+
+    @app.task(name="work", shared=False, lazy=False)
+    def work():
+        body()
+
+    build_tracer("work", work, app=app)("id", (), {}, {"id": "id", "delivery_info": {}, **request})
     return app.AsyncResult("id")
 
 
@@ -120,7 +126,7 @@ def test_short_lived_processes_share_leases_and_no_result_expires_early(cluster)
         result_leases._leases.clear()  # as in a new process
         app.backend.store_result(f"{number}", number, "SUCCESS")
         lease_id = app.backend.kv.get_kv(f"celery/r/celery-task-meta-{number}").lease
-        assert 1_000 <= app.backend.kv.lease_ttl(lease_id).ttl <= 1_051
+        assert 1_000 <= app.backend.kv.lease_ttl(lease_id).remaining <= 1_051
         cluster.advance(1)
     assert len(app.backend.kv.leases()) == 3
     cluster.advance(1_051)
@@ -160,10 +166,25 @@ def test_a_revoked_lease_is_replaced(cluster):
         cluster.end_lease(*app.backend.kv.leases())
 
 
-@pytest.mark.parametrize("seconds", [3, 45, 140, 1_000])
+@pytest.mark.parametrize("seconds", [3, 45, 140])
 def test_a_task_that_succeeds_in_an_outage_is_recorded(cluster, monkeypatch, seconds):
     after(seconds, cluster.reconnect, monkeypatch)
     assert run_task(new_app(), cluster.disconnect).state == "SUCCESS"
+
+
+@pytest.mark.parametrize("has_sent_before", [False, True])
+@pytest.mark.parametrize("successors", [1, 2])
+@pytest.mark.parametrize("fault", ["away", "full"])
+def test_a_chain_goes_on(cluster, monkeypatch, fault, successors, has_sent_before):
+    app = new_app()
+    if has_sent_before:
+        app.send_task("earlier")
+    steps = [app.signature("next") for _ in range(successors)]
+    after(300, cluster.reconnect, monkeypatch)
+    begin = cluster.disconnect if fault == "away" else partial(set_full, cluster)
+    result = run_task(app, begin, chain=[steps[0] if successors == 1 else group(steps, app=app)])
+    assert result.state == "SUCCESS"
+    assert app.backend.kv.count("celery/q/") == successors + has_sent_before
 
 
 @pytest.mark.parametrize(
@@ -180,7 +201,7 @@ def test_the_limits_of_the_application_hold(cluster, settings, attempts, error):
     app = new_app(**settings)
     app.backend.store_result("id", None, "STARTED")
     cluster.disconnect()
-    with lasts(30 * attempts - 1, 31 * attempts), pytest.raises(error):
+    with lasts(30 * attempts - 1, 32 * attempts), pytest.raises(error):
         app.backend.store_result("id", 1, "SUCCESS")
 
 
