@@ -117,7 +117,7 @@ test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry and the orchestra
 	$(PYTHON) -m venv $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest -q -o faulthandler_timeout=1500 \
-		$(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
+		tests/integration/test_celery*.py $(addprefix tests/integration/test_,filelock.py opentelemetry.py)
 	@$(MAKE) test-orchestrators
 
 # Each has an environment of its own: together they pin hundreds of packages.
@@ -190,7 +190,7 @@ test-lowest: $(STAMP) ## unit tests and adapters with the lowest versions that p
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
 	$(VENV)/lowest/bin/python -m pytest -q -m "not long" $(addprefix tests/unit/,server wire client integrations) \
-		$(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
+		tests/integration/test_celery*.py $(addprefix tests/integration/test_,filelock.py opentelemetry.py)
 
 test-compose: $(STAMP) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
 	$(LONG_PYTEST) tests/e2e

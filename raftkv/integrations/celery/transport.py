@@ -28,6 +28,7 @@ from raftkv.integrations.celery import hooks, messages
 from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
 from raftkv.integrations.celery.options import check_options
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
+from raftkv.integrations.celery.result_leases import shared_lease
 
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
@@ -364,10 +365,8 @@ class Channel(virtual.Channel):
             self.connection.send(write, self.confirm_publish and not _is_transient(message))
 
     def _put_expiring(self, write: Write, expires_s: float) -> None:
-        from raftkv.integrations.celery.backend import with_result_lease  # it imports this module
-
         kv = self.connection.kv
-        with_result_lease(kv, self.connection.prefix, expires_s, lambda lease: kv.put(*write[:2], lease=lease))
+        shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(lambda lease: kv.put(*write[:2], lease=lease))
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         held = self.puller.held.get(delivery_tag) if requeue and "celery.backends.rpc" in sys.modules else None
