@@ -19,10 +19,10 @@ from raftkv import Get, KeyValue, ModRevision, Put, Range, RangeResult, exists
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
-from raftkv.errors import Compacted, NoSpace, RaftKVError
+from raftkv.errors import Compacted, RaftKVError
 from raftkv.integrations.celery import patience
 from raftkv.integrations.celery.address import without_password
-from raftkv.integrations.celery.result_leases import commit, shared_lease
+from raftkv.integrations.celery.result_leases import commit, put_or_reserve, shared_lease
 from raftkv.integrations.celery.result_options import find_backend
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
@@ -64,6 +64,7 @@ class Backend(KeyValueStoreBackend):
         self.kv, prefix = find_backend(url or "", app.conf)
         self._prefix = prefix + b"r/"
         self._patience = patience.of_results(app.conf)
+        patience.watch_for_shutdown()
         self._parts = 0  # of the chord that this thread completes
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -120,7 +121,7 @@ class Backend(KeyValueStoreBackend):
         return [pair and pair.value for pair in self._patiently("read results", read)[1]]
 
     def set(self, key: bytes, value: str | bytes) -> None:
-        self._with_lease(partial(self._put, self._prefix + key, value))
+        self._with_lease(partial(put_or_reserve, self.kv, self._prefix + key, value))
 
     def delete(self, key: bytes) -> None:
         self._patiently("delete a result", partial(self.kv.delete, self._prefix + key))
@@ -140,12 +141,6 @@ class Backend(KeyValueStoreBackend):
                     pairs.append(found.kvs[0] if found.kvs else None)
         return revision, pairs
 
-    def _put(self, key: bytes, value: str | bytes, lease_id: int) -> None:
-        try:
-            self.kv.put(key, value, lease=lease_id)
-        except NoSpace:
-            commit(self.kv, [], Put(key, value, lease=lease_id))
-
     def _expiring(self, ttl_s: float | None, write: Callable[[int], T]) -> T:
         """Call `write` with the id of a lease that lasts for at least `ttl_s` seconds, or with 0 for no limit."""
         if not ttl_s:
@@ -164,7 +159,7 @@ class Backend(KeyValueStoreBackend):
         ttl_s = self.expires
         if state == states.FAILURE and (failure_ttl := self.app.conf.get("result_failure_expires")) is not None:
             ttl_s = self.prepare_expires(failure_ttl)
-        put = self._put if state == states.SUCCESS else self._put_unless_succeeded
+        put = partial(put_or_reserve, self.kv) if state == states.SUCCESS else self._put_unless_succeeded
         store = partial(self._expiring, ttl_s, partial(put, key, value))
         # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
         if self.kv._was_reached or patience.is_in_task():

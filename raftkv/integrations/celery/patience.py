@@ -2,15 +2,14 @@
 
 Celery records a task as failed if its result cannot be stored or its successor cannot be sent. So these requests are
 repeated until they succeed, unless the application has set a limit or the worker shuts down.
+kombu is also used without Celery, so this module imports Celery only in a worker.
 """
 
 import mmap
+import sys
+from functools import partial, wraps
 from itertools import count
-from typing import Any, Callable, Final, Mapping, NamedTuple, TypeVar
-
-from celery._state import get_current_worker_task
-from celery.exceptions import Reject
-from celery.signals import worker_shutting_down
+from typing import Any, Callable, Final, Mapping, NamedTuple, ParamSpec, TypeVar
 
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
@@ -21,6 +20,7 @@ SHUTDOWN_S: Final = 30.0
 """How long a request is still repeated in a worker that shuts down."""
 NO_LIMIT: Final = float("inf")
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _stopping = mmap.mmap(-1, 1)
@@ -31,7 +31,10 @@ def _on_shutdown(**_: Any) -> None:
     _stopping[0] = 1
 
 
-worker_shutting_down.connect(_on_shutdown)
+def watch_for_shutdown() -> None:
+    """Does nothing in other programs than workers."""
+    if "celery.apps.worker" in sys.modules:
+        sys.modules["celery.signals"].worker_shutting_down.connect(_on_shutdown)
 
 
 def is_stopping() -> bool:
@@ -39,9 +42,14 @@ def is_stopping() -> bool:
     return bool(_stopping[0])
 
 
+def _current_task() -> Any:
+    state = sys.modules.get("celery._state")
+    return state and state.get_current_worker_task()
+
+
 def is_in_task() -> bool:
     """Whether a worker runs a task in this thread, or reports its end."""
-    task = get_current_worker_task()
+    task = _current_task()
     return task is not None and not task.request.is_eager
 
 
@@ -80,6 +88,8 @@ class Patience(NamedTuple):
                 waited_s, pause_s = clock.monotonic() - begun, PAUSE_S
                 if is_stopping() and waited_s >= SHUTDOWN_S:
                     if is_in_task():
+                        from celery.exceptions import Reject
+
                         raise Reject(f"the worker shuts down, and could not {what}: {error}", requeue=True) from error
                     raise
                 if not isinstance(error, (NoSpace, TooManyLeases)):  # Celery's limits are for lost connections
@@ -92,13 +102,19 @@ class Patience(NamedTuple):
                 clock.sleep(pause_s)
 
 
-def when_publishing(attempt: Callable[[], T]) -> T:
-    """Make a request for a message. A task repeats it, unless the application has its own settings for that."""
-    if not is_in_task():
-        return attempt()
-    conf = get_current_worker_task().app.conf
-    is_limited = not conf.task_publish_retry or conf.value_set_for("task_publish_retry_policy")
-    return Patience(max_retries=0 if is_limited else NO_LIMIT).repeat("send a message", attempt)
+def for_messages(request: Callable[P, T]) -> Callable[P, T]:
+    """Decorates a step of sending a message. A task repeats it, unless the application has own settings for that."""
+
+    @wraps(request)
+    def call(*args: P.args, **options: P.kwargs) -> T:
+        if not is_in_task():
+            return request(*args, **options)
+        conf = _current_task().app.conf
+        is_limited = not conf.task_publish_retry or conf.value_set_for("task_publish_retry_policy")
+        patience = Patience(max_retries=0 if is_limited else NO_LIMIT)
+        return patience.repeat("send a message", partial(request, *args, **options))
+
+    return call
 
 
 def of_results(conf: Any) -> Patience:

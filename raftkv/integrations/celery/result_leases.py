@@ -16,7 +16,7 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.sansio.txn import Compare, Operation
-from raftkv.errors import LeaseNotFound, TooManyKeys
+from raftkv.errors import LeaseNotFound, NoSpace, TooManyKeys
 
 RESULTS_PER_LEASE: Final = 5_000
 """All keys of a lease are deleted in one step, during which a member does nothing else."""
@@ -34,6 +34,14 @@ def commit(kv: raftkv.Client, conditions: list[Compare], *operations: Operation)
     """Whether the conditions held. A full cluster accepts the transaction from its reserve."""
     adapter = blocking(kv)
     return run(reserve.commit(adapter, adapter.txn().if_(*conditions).then(*operations), ends_work=True)).succeeded
+
+
+def put_or_reserve(kv: raftkv.Client, key: bytes, value: str | bytes, lease_id: int) -> None:
+    """A put that a full cluster accepts from its reserve."""
+    try:
+        kv.put(key, value, lease=lease_id)
+    except NoSpace:
+        commit(kv, [], Put(key, value, lease=lease_id))
 
 
 class SharedLease:

@@ -24,11 +24,11 @@ import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery import hooks, messages
+from raftkv.integrations.celery import hooks, messages, patience
 from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
 from raftkv.integrations.celery.options import check_options
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
-from raftkv.integrations.celery.result_leases import shared_lease
+from raftkv.integrations.celery.result_leases import put_or_reserve, shared_lease
 
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
@@ -209,7 +209,14 @@ class PublishBatch:
         """Raises BatchPublishError if a message may not have been published."""
         writes, self._writes = self._writes, []
         sender = sender_of(self.channel.connection.kv)
-        failed = [future.exception() for future in [sender.send(write) for write in writes] if future.exception()]
+        sent = [(write, sender.send(write)) for write in writes]
+        failed = []
+        for write, future in sent:
+            error = future.exception()
+            if error is not None and patience.is_in_task() and patience.can_repeat(error):
+                self.channel.connection.send(write, confirmed=True)
+            elif error is not None:
+                failed.append(error)
         if failed:
             raise BatchPublishError(f"{len(failed)} of {len(writes)} messages may not be published") from failed[0]
 
@@ -391,6 +398,7 @@ class Channel(virtual.Channel):
     def _prefix(self, kind: bytes, *names: str) -> bytes:
         return self.connection.prefix + b"/".join([kind, *map(part, names), b""])
 
+    @patience.for_messages
     def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **options: Any) -> None:
         if auto_delete or exclusive:
             self._transient.add(queue)
@@ -427,6 +435,7 @@ class Channel(virtual.Channel):
         self._transient.discard(queue)
         self.connection.queues.discard(queue)
 
+    @patience.for_messages
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
             self._exchanges[queue] = exchange
@@ -440,6 +449,7 @@ class Channel(virtual.Channel):
             kv.put(key, b"")
         self.connection.tables.pop(exchange, None)
 
+    @patience.for_messages
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
         """The bindings of an exchange, of all processes."""
         read_at, table = self.connection.tables.get(exchange, (0.0, []))
@@ -530,6 +540,7 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         hooks.adopt(client)
         hooks.allow_mingle_and_gossip()
+        patience.watch_for_shutdown()
         check_options("broker_transport_options", client.transport_options)
         self.kv, self.prefix = find_broker(self._with_login(client.hostname), client.transport_options, client.ssl)
         self.queues: set[str] = set()
@@ -553,6 +564,7 @@ class Transport(virtual.Transport):
         user, password = (quote(text or "", safe="") for text in (self.client.userid, self.client.password))
         return str(parse(url)._replace(login=f"{user}:{password}" if password else user))
 
+    @patience.for_messages
     def establish_connection(self) -> Any:
         # kombu tries other URLs only until `connect_timeout` has passed, so each one gets a share.
         self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
@@ -575,7 +587,10 @@ class Transport(virtual.Transport):
             sender_of(self.kv).send(write)
             return
         try:
-            self.kv.put(write.key, write.value, lease=write.lease_id)
+            if patience.is_in_task():  # the successor of a task ends its work, as its result does
+                patience.for_messages(put_or_reserve)(self.kv, *write)
+            else:
+                self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:
             pass  # the queue has ended with its consumer
         except RaftKVError as error:
