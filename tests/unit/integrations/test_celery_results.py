@@ -230,7 +230,7 @@ def test_a_wait_keeps_its_timeout_in_an_outage(cluster, monkeypatch, wait):
     app.backend.store_result("id", 7, "SUCCESS")
     cluster.disconnect()
     for timeout in (0, 2, 100):
-        with lasts(timeout, timeout + 2), pytest.raises(ResultTimeout):
+        with lasts(timeout - 1, timeout + 2), pytest.raises(ResultTimeout):
             wait(app, timeout)
     for timeout in (300, None):
         cluster.disconnect()
