@@ -7,19 +7,19 @@ import threading
 from contextlib import suppress
 from functools import partial
 from time import monotonic, sleep
-from typing import Any, Callable, Final, Iterable, Iterator, cast
+from typing import Any, Callable, Final, Iterable, Iterator
 
 from celery import states
-from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
 
 import raftkv
-from raftkv import Get, ModRevision, Put, Range, RangeResult, exists
+from raftkv import Get, ModRevision, Put, RangeResult
 from raftkv.client.process import fork
 from raftkv.client.sansio.txn import Compare
 from raftkv.errors import LeaseNotFound
 from raftkv.integrations.celery.address import find, without_password
+from raftkv.integrations.celery.chords import Chords
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
 RESULTS_PER_LEASE: Final = 5_000
@@ -60,19 +60,17 @@ class _SharedLease:
 _leases: dict[tuple[raftkv.Client, int, float], _SharedLease] = {}
 
 
-class Backend(KeyValueStoreBackend):
+class Backend(Chords):
     """`result_backend = "raftkv://..."`."""
 
     supports_autoexpire = True
     supports_native_join = True
-    implements_incr = True
     persistent = True
 
     def __init__(self, app: Any, url: str | None = None, expires: Any = None, **options: Any) -> None:
         super().__init__(app, url=url, expires=expires, **options)
         self.kv, prefix = find(url or "", app.conf.result_backend_transport_options)
         self._prefix = prefix + b"r/"
-        self._parts = 0  # of the chord that this thread completes
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -222,41 +220,6 @@ class Backend(KeyValueStoreBackend):
             except CONNECTION_ERRORS:
                 continue  # a short wait can fail during an election. The read has the client's whole timeout
             sleep(min(interval or 0.5, len(ids) / RESULTS_PER_S))
-
-    # Chords: a key for each part, so that a part which runs again counts once.
-
-    def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Celery knows it before it sends the last part."""
-        self.set(self.get_key_for_chord(group_id), str(chord_size))
-
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        if not request.group:
-            return
-        key = self.get_key_for_chord(request.group)
-        size_key, parts = self._prefix + key, self._prefix + key + b"/"
-
-        def count(lease_id: int) -> raftkv.TxnResult:
-            part = Put(parts + request.id.encode(), b"", lease=lease_id)
-            return self.kv.txn().if_(exists(size_key)).then(part, *counted).else_(part).commit()
-
-        counted = Get(size_key), Range(prefix=parts, count_only=True)
-        if not _is_complete(self._with_lease(count).responses[1:]):
-            return
-        with self.kv.lock(self._prefix + b"locks/" + key):  # the last part may run again, elsewhere
-            found = cast(list[RangeResult], self.kv.txn().then(*counted).commit().responses)
-            if _is_complete(found):
-                request.chord["chord_size"] = self._parts = found[1].count
-                super().on_chord_part_return(request, state, result, **options)  # deletes the size
-                self.kv.delete_prefix(parts)
-
-    def incr(self, key: bytes) -> int:
-        """Celery's own part asks for the count, which is known by now."""
-        return self._parts
-
-
-def _is_complete(counted: list[Any]) -> bool:
-    """Whether all parts of a chord have returned, by the answers to reading its size and its parts."""
-    return bool(counted) and bool(counted[0].kvs) and counted[1].count >= int(counted[0].kvs[0].value)
 
 
 def _flush(**_: Any) -> None:

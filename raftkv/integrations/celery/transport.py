@@ -23,6 +23,7 @@ import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound, RaftKVError
+from raftkv.integrations.celery import callbacks
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, without_password
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
 
@@ -284,6 +285,7 @@ class Channel(virtual.Channel):
     """See virtual.Channel."""
 
     QoS = QoS
+    Message = callbacks.Message
     connection: "Transport"
     supports_fanout = True
     body_encoding = None  # msgpack holds bytes
@@ -315,6 +317,9 @@ class Channel(virtual.Channel):
             urandom(4).hex().encode(),
         )
         lease_id = self.connection.leases.get(queue, 0)
+        if callbacks.is_callback(message):
+            callbacks.publish(self.connection, queue, self._prefix(b"q", queue) + order, lease_id, message, _pack)
+            return
         write = Write(self._prefix(b"q", queue) + order, _pack(message), lease_id)
         if _publish_batch is not None:
             _publish_batch.add(write)

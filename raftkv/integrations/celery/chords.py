@@ -1,0 +1,416 @@
+"""Chords and saved groups of the result backend. They behave as with Celery's backend for Redis.
+
+Workers of all versions share these keys: the saved header, SIZE (chord-unlock-GROUP), and SIZE/TASK for each part that
+has returned, so that a part which runs again counts once. The other keys are below chords/SIZE/: `state`, and in
+`data/` the results of parts, the parts that were added, and markers of sent messages.
+
+All keys of a chord have the lease of its `state`, which parts renew. The last part sends the callback and deletes them.
+"""
+
+from contextlib import suppress
+from functools import cached_property, partial
+from math import inf
+from operator import call
+from typing import Any, Callable, Final, Iterator, NamedTuple, TypeVar
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.signals import before_task_publish
+from celery.utils.functional import _regen
+from kombu.log import get_logger
+from kombu.utils.encoding import ensure_bytes
+
+import raftkv
+from raftkv import Delete, Get, Lease, ModRevision, Put, Range, Value, missing
+from raftkv.client.process import clock
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
+from raftkv.errors import Compacted, LeaseNotFound, LockLost, RaftKVError
+from raftkv.integrations.celery import pieces
+from raftkv.integrations.celery.callbacks import Once
+
+DAY_S: Final = 86_400.0
+DONE_S: Final = 300.0
+"""How long a finished chord ignores parts that run again. Later ones leave keys that expire like an abandoned chord."""
+OPEN: Final = b"open"
+DONE: Final = b"done"
+
+logger = get_logger(__name__)
+T = TypeVar("T")
+
+
+class Part(NamedTuple):
+    """What a task of the header has returned."""
+
+    task_id: str
+    position: int | None
+    state: str
+    result: Any
+
+
+class Chords(KeyValueStoreBackend):
+    """The methods of the backend that Celery calls for chords and saved groups."""
+
+    kv: raftkv.Client
+    _prefix: bytes
+    _last_lease_id = 0
+    """Of the last chord. The next part usually has the same one, which saves it a request."""
+
+    @cached_property
+    def _chord_leases(self) -> pieces.Leases:
+        chosen = self.app.conf.get("result_chord_expires")
+        # Results are often kept for a short time to save space, while parts may wait in a queue for much longer.
+        ttl_s = (self.expires and max(self.expires, DAY_S)) if chosen is None else self.prepare_expires(chosen, float)
+        return pieces.Leases(self.kv, self._prefix + b"chords", ttl_s or 0)
+
+    @cached_property
+    def _done_leases(self) -> pieces.Leases:
+        return pieces.Leases(self.kv, self._prefix + b"done", DONE_S)
+
+    def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
+        """Celery calls this before it sends the first part."""
+        group_id, results = header_result_args[:2]
+        chord = _Chord(self, group_id)
+        if isinstance(results, _regen):
+            self._as_sender(partial(chord.open, again=True))
+            _generated.begin(str(group_id), lambda ids: self._save_header(chord, [*map(self.app.AsyncResult, ids)]))
+        else:
+            self._save_header(chord, results)
+
+    def _save_header(self, chord: "_Chord", results: list[Any]) -> None:
+        header = self.app.GroupResult(chord.group_id, results)
+        self._as_sender(partial(chord.save_header, self._encode_group(header)))
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Celery calls this before it sends the last part."""
+        self._as_sender(partial(_Chord(self, group_id).set_size, chord_size))
+        _generated.set_size(str(group_id), chord_size)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        """A running part adds one more."""
+        self._as_sender(partial(_Chord(self, group_id).add, result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+        """Count a part, and send the callback if it was the last one. Waits while the cluster is away."""
+        if not request.group or not request.id:
+            return
+        chord = _Chord(self, request.group)
+        part = Part(str(request.id), request.group_index, state, self.encode_result(result, state))
+        if self._through_outages(partial(chord.count, part)):
+            self._through_outages(partial(chord.finish, request.chord))
+
+    def _as_sender(self, step: Callable[[], Any]) -> None:
+        """A program gets the error and can try again. In a worker the rest of the workflow would be lost."""
+        if self.app.current_worker_task is None:
+            step()
+        else:
+            self._through_outages(step)
+
+    def _through_outages(self, step: Callable[[], T]) -> T:
+        ends_at = clock.monotonic() + (self._chord_leases.ttl_s or inf)
+        is_logged = False
+        while True:
+            try:
+                return step()
+            except Exception as error:
+                if not _is_outage(error) or clock.monotonic() >= ends_at:
+                    raise
+                if not is_logged:
+                    is_logged = True
+                    logger.warning("A chord waits for the cluster: %s", error)
+            clock.sleep(PAUSE_S)
+
+    # Saved groups.
+
+    def _group_pieces(self, group_id: str) -> bytes:
+        return b"%spieces/%s/" % (self._prefix, self.get_key_for_group(group_id))
+
+    def _encode_group(self, result: Any) -> bytes:
+        return bytes(ensure_bytes(self.encode({"result": result.as_tuple()})))
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        key, value, folder = self.get_key_for_group(group_id), self._encode_group(result), self._group_pieces(group_id)
+        try:
+            self.set(key, value)
+        except pieces.TOO_LARGE:
+            # The pieces outlive the reference, whose lease is shared with results.
+            leases = pieces.Leases(self.kv, self._prefix + b"groups", (self.expires or 0) * 1.25)
+            self.set(key, leases.use(partial(pieces.store, self.kv, folder, value)))
+        return result
+
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        value = self.get(self.get_key_for_group(group_id))
+        if not value:
+            return None
+        meta = self.decode(pieces.load(self.kv, self._group_pieces(group_id), value))
+        return {**meta, "result": result_from_tuple(meta["result"], self.app)}
+
+    def _delete_group(self, group_id: str) -> None:
+        key = self._prefix + self.get_key_for_group(group_id)
+        self.kv.txn().then(Delete(key), _delete_folder(self._group_pieces(group_id))).commit()
+
+
+class _Chord:
+    """The keys of one chord. Each method is safe to repeat, also if its last write may have happened."""
+
+    def __init__(self, backend: Chords, group_id: str) -> None:
+        self.group_id = group_id
+        self._backend = backend
+        self._kv = backend.kv
+        prefix, name = backend._prefix, backend.get_key_for_chord(group_id)
+        self._header = prefix + backend.get_key_for_group(group_id)
+        self._size = prefix + name
+        self._parts = prefix + name + b"/"
+        self._lock = prefix + b"locks/" + name
+        self._state = prefix + b"chords/" + name + b"/state"
+        self._data = prefix + b"chords/" + name + b"/data/"
+        self._results, self._added, self._pieces = (self._data + each for each in (b"results/", b"added/", b"pieces/"))
+        self._counts = Get(self._size), *(Range(prefix=each, count_only=True) for each in (self._added, self._parts))
+
+    def open(self, again: bool = False) -> int | None:
+        """The chord's lease, or None if it is done. `again`: a frozen chord is sent once more, with the same id."""
+        leases = self._backend._chord_leases
+        state = leases.use(self._create) if again else self._kv.get_kv(self._state) or leases.use(self._adopt)
+        if state.value == DONE:
+            return None
+        leases.renew(state.lease)
+        self._backend._last_lease_id = state.lease
+        return int(state.lease)
+
+    def _create(self, lease_id: int) -> Any:
+        txn, read = self._kv.txn().if_(Value(self._state) == OPEN), Get(self._state)
+        answers: list[Any] = txn.then(read).else_(Put(self._state, OPEN, lease=lease_id), read).commit().responses
+        return answers[-1].kvs[0]
+
+    def _adopt(self, lease_id: int) -> Any:
+        """A sender before 0.3.3 writes no state, and its keys expire with the results."""
+        for key in (self._header, self._size):
+            if (pair := self._kv.get_kv(key)) is not None:
+                unchanged = ModRevision(key) == pair.mod_revision, missing(self._state)
+                self._kv.txn().if_(*unchanged).then(Put(key, pair.value, lease=lease_id)).commit()
+        txn, read = self._kv.txn().if_(missing(self._state)), Get(self._state)
+        answers: list[Any] = txn.then(Put(self._state, OPEN, lease=lease_id), read).else_(read).commit().responses
+        return answers[-1].kvs[0]
+
+    def save_header(self, header: bytes) -> None:
+        """It has the structure of nested groups, and workers before 0.3.3 need it to find the results."""
+        lease_id, folder = self.open(again=True) or 0, self._backend._group_pieces(self.group_id)
+        try:
+            self._kv.put(self._header, header, lease=lease_id)
+        except pieces.TOO_LARGE:
+            self._kv.put(self._header, pieces.store(self._kv, folder, header, lease_id), lease=lease_id)
+
+    def set_size(self, size: int) -> None:
+        self._kv.put(self._size, str(size), lease=self.open(again=True) or 0)
+
+    def add(self, task_id: str) -> None:
+        if (lease_id := self.open()) is not None:
+            self._kv.put(self._added + str(task_id).encode(), b"", lease=lease_id)
+
+    def count(self, part: Part) -> bool:
+        """Store a part, unless it has returned before. Returns whether the callback is due."""
+        task_id, position = part.task_id.encode(), str(part.position).encode()
+        results = self._results + task_id + b"/"
+        value = ensure_bytes(self._backend.encode(list(part)))
+
+        def put(key: bytes, lease_id: int, value: bytes) -> raftkv.TxnResult:
+            txn = self._kv.txn().if_(Value(self._state) == OPEN, Lease(self._state) == lease_id, missing(key))
+            writes = Put(key, b"", lease=lease_id), Put(results + position, value, lease=lease_id)
+            earlier = Get(key), Range(prefix=results, keys_only=True)
+            return txn.then(*writes, *self._counts).else_(*earlier, *self._counts).commit()
+
+        key, lease_id = self._parts + task_id, self._backend._last_lease_id
+        while True:
+            try:
+                stored: Any = put(key, lease_id, value)
+            except pieces.TOO_LARGE:
+                if value.startswith(pieces.REFERENCE):
+                    raise
+                if (opened := self.open()) is None:
+                    return False
+                lease_id, value = opened, pieces.store(self._kv, self._pieces, value, opened)
+                continue
+            if stored.succeeded:
+                self._backend._chord_leases.renew(lease_id)
+                return _is_complete(*stored.responses[2:])
+            counted, earlier = stored.responses[:2]
+            if counted.kvs:
+                if not earlier.kvs or any(pair.key == results + position for pair in earlier.kvs):
+                    return _is_complete(*stored.responses[2:])  # its worker may have failed before the callback
+                key += b"/" + position  # a frozen signature is in the header twice
+            if (opened := self.open()) is None:
+                return False
+            lease_id = opened
+
+    def finish(self, callback: Any) -> None:
+        """Send the callback or fail it, and delete the keys."""
+        with self._kv.lock(self._lock):  # a part may run again elsewhere
+            if self.open() is None:
+                return
+            answers: list[Any] = self._kv.txn().then(Get(self._state), *self._counts).commit().responses
+            if not answers[0].kvs or not _is_complete(*answers[1:]):
+                return
+            state = answers[0].kvs[0]
+            unfinished = ModRevision(self._state) == state.mod_revision
+            body_ttl_s = max(self._backend._chord_leases.ttl_s, DAY_S)
+
+            def once(name: bytes) -> Any:
+                return Once(self._kv, self._data + name, state.lease, unfinished, body_ttl_s).sending()
+
+            signature = maybe_signature(callback, app=self._backend.app)
+            step = "Join"
+            try:
+                results = self._join()
+                step = "Callback"
+                with once(b"sent/"):
+                    # Celery 5.7 waits between the retries of a callback only if it is sent this way.
+                    getattr(self._backend.app.amqp, "_retry_publish", call)(signature.delay, results)
+            except Exception as error:
+                if _is_outage(error):
+                    raise
+                logger.exception("Chord %r raised: %r", self.group_id, error)
+                is_final = step == "Join" and isinstance(error, ChordError)
+                with once(b"failed/"):
+                    failure = error if is_final else ChordError(f"{step} error: {error!r}")
+                    self._backend.chord_error_from_stack(signature, failure)
+            self._backend._done_leases.use(partial(self._close, state))
+
+    def _close(self, state: raftkv.KeyValue, done_lease_id: int) -> None:
+        unfinished = ModRevision(self._state) == state.mod_revision
+        folders = _delete_folder(self._parts), _delete_folder(self._data)
+        ends = Put(self._state, DONE, lease=done_lease_id), Delete(self._size), *folders
+        header = Delete(self._header), _delete_folder(self._backend._group_pieces(self.group_id))
+        # A header that the user has saved meanwhile has the lease of results, and stays.
+        txn = self._kv.txn().if_(unfinished, Lease(self._header) == state.lease)
+        if not txn.then(*ends, *header).commit().succeeded:
+            self._kv.txn().if_(unfinished).then(*ends).commit()
+
+    def _join(self) -> list[Any]:
+        """The argument of the callback. Raises the error of the first part that has failed."""
+        backend = self._backend
+        stored = sorted(self._kv.scan(self._results), key=lambda pair: pair.create_revision)
+        parts = [Part(*backend.decode(pieces.load(self._kv, self._pieces, pair.value))) for pair in stored]
+        header = (backend._restore_group(self.group_id) or {}).get("result")
+        members = header.results if header else []
+        if any(isinstance(member, GroupResult) for member in members):
+            return self._join_nested(members, {part.task_id: part for part in parts})
+
+        if self._kv.count(self._parts) > len(parts):  # workers before 0.3.3 have stored only the usual result
+            known = {part.task_id for part in parts}
+            returned = (pair.key.removeprefix(self._parts).decode() for pair in self._kv.scan(self._parts))
+            others = [name for name in returned if name not in known and name.rpartition("/")[0] not in known]
+            positions = {str(member.id): position for position, member in enumerate(members)}
+            parts = [part._replace(position=positions.get(part.task_id)) for part in (*parts, *self._read(others))]
+        if (backend.app.conf.result_backend_transport_options or {}).get("result_chord_ordered", True):
+            parts.sort(key=lambda part: inf if part.position is None else part.position)
+        results = [self._result_of(part) for part in parts]
+        for part, result in zip(parts, results, strict=True):
+            if part.state in states.PROPAGATE_STATES:
+                cause = result if isinstance(result, Exception) else None
+                raise ChordError(f"Dependency {part.task_id} raised {result!r}") from cause
+        return results
+
+    def _join_nested(self, members: list[Any], parts: dict[str, Part]) -> list[Any]:
+        others = [str(each.id) for each in members if not isinstance(each, GroupResult) and str(each.id) not in parts]
+        parts.update((part.task_id, part) for part in self._read(others))
+        results = []
+        for member in members:
+            if isinstance(member, GroupResult):
+                results.append(self._join_nested(member.results, parts))
+                continue
+            part = parts[str(member.id)]
+            results.append(self._result_of(part))
+            if part.state in states.PROPAGATE_STATES:
+                raise ChordError(f"Join error: {results[-1]!r}")
+        return results
+
+    def _read(self, task_ids: list[str]) -> list[Part]:
+        """Parts from the usual results of their tasks."""
+        if not task_ids:
+            return []
+        with allow_join_result():
+            found = self._backend.get_many(task_ids, timeout=self._backend.app.conf.result_chord_join_timeout)
+            return [Part(task_id, None, meta["status"], meta["result"]) for task_id, meta in found]
+
+    def _result_of(self, part: Part) -> Any:
+        return self._backend.exception_to_python(part.result) if part.state in states.EXCEPTION_STATES else part.result
+
+
+class _GeneratedHeaders:
+    """Learns the ids of a header that is a generator from its messages, and saves them before the last one is sent.
+
+    Workers before 0.3.3 need them. Asking Celery for them would exhaust the generator before the first part is sent.
+    """
+
+    HEADERS_MAX: Final = 1_000
+    """A generator that raises leaves its entry behind."""
+
+    def __init__(self) -> None:
+        self._headers: dict[str, tuple[dict[str, None], Callable[[list[str]], None]]] = {}
+        self._sizes: dict[str, int] = {}
+
+    def begin(self, group_id: str, save: Callable[[list[str]], None]) -> None:
+        if len(self._headers) >= self.HEADERS_MAX:
+            self._end(next(iter(self._headers)))
+        self._headers[group_id] = {}, save
+        before_task_publish.connect(self._on_publish, weak=False, dispatch_uid=__name__)
+
+    def set_size(self, group_id: str, size: int) -> None:
+        if group_id in self._headers:
+            self._sizes[group_id] = size
+
+    def _end(self, group_id: str) -> None:
+        self._headers.pop(group_id, None)
+        self._sizes.pop(group_id, None)
+
+    def _on_publish(self, body: Any, headers: dict[str, Any], **_: Any) -> None:
+        if not self._headers:
+            return
+        if "id" in headers:
+            members = [(headers.get("group"), headers["id"]), *_members(body[2])]
+        else:  # Celery's message protocol 1
+            members = [(body.get("group"), body["id"]), *_members([body.get("callbacks"), body.get("chord")])]
+        for group_id, task_id in members:
+            with suppress(KeyError):
+                ids, save = self._headers[str(group_id)]
+                ids[task_id] = None
+                if len(ids) >= self._sizes[str(group_id)]:
+                    self._end(str(group_id))
+                    save(list(ids))
+
+
+_generated = _GeneratedHeaders()
+
+
+def _members(signatures: Any) -> Iterator[tuple[str, str]]:
+    """The group and the id of the tasks that follow a message: the end of a chain is the part of a chord."""
+    if isinstance(signatures, list | tuple):
+        for each in signatures:
+            yield from _members(each)
+    elif isinstance(signatures, dict):
+        options = signatures.get("options") or {}
+        if signatures.get("subtask_type"):
+            yield from _members([signatures["kwargs"].get(name) for name in ("tasks", "body")])
+        elif options.get("group_id") and options.get("task_id"):
+            yield options["group_id"], options["task_id"]
+        yield from _members([signatures.get("chain"), signatures.get("chord"), options.get("chain")])
+
+
+def _is_complete(size: Any, added: Any, parts: Any) -> bool:
+    """Whether all parts have returned, by the answers to `_Chord._counts`."""
+    return bool(size.kvs) and parts.count >= int(size.kvs[0].value) + added.count
+
+
+def _delete_folder(folder: bytes) -> Delete:
+    return Delete(folder, folder.removesuffix(b"/") + b"0")  # "0" follows "/"
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether another attempt can succeed. Celery and kombu wrap the errors of the cluster in their own."""
+    while error is not None and not isinstance(error, RaftKVError | ChordError):
+        error = error.__cause__
+    return isinstance(error, RaftKVError) and (
+        is_temporary(error) or isinstance(error, LeaseNotFound | LockLost | Compacted)
+    )
