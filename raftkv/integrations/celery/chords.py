@@ -75,7 +75,10 @@ class Chords(KeyValueStoreBackend):
         chord = _Chord(self, group_id)
         if isinstance(results, _regen):
             self._as_sender(partial(chord.open, again=True))
-            _generated.begin(str(group_id), lambda ids: self._save_header(chord, [*map(self.app.AsyncResult, ids)]))
+            callback_ids = {task_id for _, task_id in _members(body)}  # Celery gives them the id of the group, too
+            _generated.begin(
+                str(group_id), callback_ids, lambda ids: self._save_header(chord, [*map(self.app.AsyncResult, ids)])
+            )
         else:
             self._save_header(chord, results)
 
@@ -348,13 +351,13 @@ class _GeneratedHeaders:
     """A generator that raises leaves its entry behind."""
 
     def __init__(self) -> None:
-        self._headers: dict[str, tuple[dict[str, None], Callable[[list[str]], None]]] = {}
+        self._headers: dict[str, tuple[dict[str, None], set[str], Callable[[list[str]], None]]] = {}
         self._sizes: dict[str, int] = {}
 
-    def begin(self, group_id: str, save: Callable[[list[str]], None]) -> None:
+    def begin(self, group_id: str, callback_ids: set[str], save: Callable[[list[str]], None]) -> None:
         if len(self._headers) >= self.HEADERS_MAX:
             self._end(next(iter(self._headers)))
-        self._headers[group_id] = {}, save
+        self._headers[group_id] = {}, callback_ids, save
         before_task_publish.connect(self._on_publish, weak=False, dispatch_uid=__name__)
 
     def set_size(self, group_id: str, size: int) -> None:
@@ -374,8 +377,9 @@ class _GeneratedHeaders:
             members = [(body.get("group"), body["id"]), *_members([body.get("callbacks"), body.get("chord")])]
         for group_id, task_id in members:
             with suppress(KeyError):
-                ids, save = self._headers[str(group_id)]
-                ids[task_id] = None
+                ids, callback_ids, save = self._headers[str(group_id)]
+                if task_id not in callback_ids:
+                    ids[task_id] = None
                 if len(ids) >= self._sizes[str(group_id)]:
                     self._end(str(group_id))
                     save(list(ids))
