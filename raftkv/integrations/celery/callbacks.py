@@ -15,6 +15,7 @@ import raftkv
 from raftkv import Put, missing
 from raftkv.client.sansio.txn import Compare
 from raftkv.integrations.celery import pieces
+from raftkv.integrations.celery.result_leases import commit, put_or_reserve
 
 BODY: Final = "raftkv_body"
 """The header of a message whose body is in pieces: their digest, and their lifetime in seconds."""
@@ -54,7 +55,7 @@ class Once:
         number = self._numbers.setdefault(task_id, len(self._numbers))
         marker = b"%s%d/%s" % (self._markers, number, queue.encode())
         marked = Put(marker, b"", lease=self._lease_id)
-        self._kv.txn().if_(self._unfinished, missing(marker)).then(message, marked).commit()
+        commit(self._kv, [self._unfinished, missing(marker)], message, marked)
 
 
 _once: ContextVar[Once | None] = ContextVar("raftkv_chord", default=None)
@@ -76,7 +77,7 @@ def publish(
         if once is not None and once.applies_to(kv, transport.prefix):
             once.put(headers["id"], queue, Put(key, value, lease=lease_id))
         else:
-            kv.put(key, value, lease=lease_id)
+            put_or_reserve(kv, key, value, lease_id)
 
     try:
         put(pack(message))

@@ -4,14 +4,15 @@ Workers of all versions share these keys: the saved header, SIZE (chord-unlock-G
 has returned, so that a part which runs again counts once. The other keys are below chords/SIZE/: `state`, and in
 `data/` the results of parts, the parts that were added, and markers of sent messages.
 
-All keys of a chord have the lease of its `state`, which parts renew. The last part sends the callback and deletes them.
+New keys of a chord get the lease of its `state`. Parts renew it, and those in `data/leases/`, which the chord had until
+they were full. The last part sends the callback and deletes the keys.
 """
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from math import inf
 from operator import call
-from typing import Any, Callable, Final, Iterator, NamedTuple, TypeVar
+from typing import Any, Callable, Final, Iterable, Iterator, NamedTuple, TypeVar
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
@@ -25,11 +26,12 @@ from kombu.utils.encoding import ensure_bytes
 
 import raftkv
 from raftkv import Delete, Get, Lease, ModRevision, Put, Range, Value, missing
-from raftkv.client.process import clock
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
-from raftkv.errors import Compacted, LeaseNotFound, LockLost, RaftKVError
-from raftkv.integrations.celery import pieces
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.errors import Compacted, LeaseNotFound, LockLost, NoSpace, OutcomeUnknown, RaftKVError, TooManyKeys
+from raftkv.integrations.celery import patience, pieces
 from raftkv.integrations.celery.callbacks import Once
+from raftkv.integrations.celery.result_leases import commit, put_or_reserve
 
 DAY_S: Final = 86_400.0
 DONE_S: Final = 300.0
@@ -55,6 +57,7 @@ class Chords(KeyValueStoreBackend):
 
     kv: raftkv.Client
     _prefix: bytes
+    _patience: patience.Patience
     _last_lease_id = 0
     """Of the last chord. The next part usually has the same one, which saves it a request."""
 
@@ -74,7 +77,7 @@ class Chords(KeyValueStoreBackend):
         group_id, results = header_result_args[:2]
         chord = _Chord(self, group_id)
         if isinstance(results, _regen):
-            self._as_sender(partial(chord.open, again=True))
+            self._as_sender(chord, partial(chord.open, again=True))
             callback_ids = {task_id for _, task_id in _members(body)}  # Celery gives them the id of the group, too
             _generated.begin(
                 str(group_id), callback_ids, lambda ids: self._save_header(chord, [*map(self.app.AsyncResult, ids)])
@@ -84,16 +87,18 @@ class Chords(KeyValueStoreBackend):
 
     def _save_header(self, chord: "_Chord", results: list[Any]) -> None:
         header = self.app.GroupResult(chord.group_id, results)
-        self._as_sender(partial(chord.save_header, self._encode_group(header)))
+        self._as_sender(chord, partial(chord.save_header, self._encode_group(header)))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Celery calls this before it sends the last part."""
-        self._as_sender(partial(_Chord(self, group_id).set_size, chord_size))
+        chord = _Chord(self, group_id)
+        self._as_sender(chord, partial(chord.set_size, chord_size))
         _generated.set_size(str(group_id), chord_size)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         """A running part adds one more."""
-        self._as_sender(partial(_Chord(self, group_id).add, result.id))
+        chord = _Chord(self, group_id)
+        self._as_sender(chord, partial(chord.add, result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
         """Count a part, and send the callback if it was the last one. Waits while the cluster is away."""
@@ -101,29 +106,26 @@ class Chords(KeyValueStoreBackend):
             return
         chord = _Chord(self, request.group)
         part = Part(str(request.id), request.group_index, state, self.encode_result(result, state))
-        if self._through_outages(partial(chord.count, part)):
-            self._through_outages(partial(chord.finish, request.chord))
+        if self._through_outages(chord, partial(chord.count, part)):
+            self._through_outages(chord, partial(chord.finish, request.chord))
 
-    def _as_sender(self, step: Callable[[], Any]) -> None:
+    def _as_sender(self, chord: "_Chord", step: Callable[[], Any]) -> None:
         """A program gets the error and can try again. In a worker the rest of the workflow would be lost."""
-        if self.app.current_worker_task is None:
-            step()
+        if patience.is_in_task():
+            self._through_outages(chord, step)
         else:
-            self._through_outages(step)
+            chord.with_room(step)
 
-    def _through_outages(self, step: Callable[[], T]) -> T:
-        ends_at = clock.monotonic() + (self._chord_leases.ttl_s or inf)
-        is_logged = False
-        while True:
+    def _through_outages(self, chord: "_Chord", step: Callable[[], T]) -> T:
+        def attempt() -> T:
             try:
-                return step()
+                return chord.with_room(step)
             except Exception as error:
-                if not _is_outage(error) or clock.monotonic() >= ends_at:
-                    raise
-                if not is_logged:
-                    is_logged = True
-                    logger.warning("A chord waits for the cluster: %s", error)
-            clock.sleep(PAUSE_S)
+                if _is_passing(error) and not patience.can_repeat(error):
+                    raise OutcomeUnknown(str(error)) from error
+                raise
+
+        return self._patience.repeat("go on with a chord", attempt)
 
     # Saved groups.
 
@@ -171,6 +173,32 @@ class _Chord:
         self._data = prefix + b"chords/" + name + b"/data/"
         self._results, self._added, self._pieces = (self._data + each for each in (b"results/", b"added/", b"pieces/"))
         self._counts = Get(self._size), *(Range(prefix=each, count_only=True) for each in (self._added, self._parts))
+        self._full_leases = self._data + b"leases/"
+        self._is_cluster_full = False
+
+    def _commit(self, conditions: list[Any], then: Iterable[Any], otherwise: Iterable[Any] = ()) -> Any:
+        """A full cluster accepts the transaction from its reserve: a chord that ends frees its keys."""
+        try:
+            return self._kv.txn().if_(*conditions).then(*then).else_(*otherwise).commit()
+        except NoSpace:
+            self._is_cluster_full = True
+            adapter = blocking(self._kv)
+            txn = adapter.txn().if_(*conditions).then(*then).else_(*otherwise)
+            return run(reserve.commit(adapter, txn, ends_work=True))
+
+    def with_room(self, step: Callable[[], T]) -> T:
+        """Call `step`, and again with another lease if the chord's has reached its limit of keys."""
+        while True:
+            with suppress(TooManyKeys):
+                return step()
+            self._backend._chord_leases.use(partial(self._move, self._backend._last_lease_id))
+
+    def _move(self, full_id: int, lease_id: int) -> None:
+        if lease_id == full_id or self._kv.get(self._full_leases + b"%d" % lease_id) is not None:
+            raise TooManyKeys("the chord has filled this lease")
+        self._backend._chord_leases.renew(full_id)
+        noted = Put(self._full_leases + b"%d" % full_id, b"", lease=lease_id)
+        commit(self._kv, [Lease(self._state) == full_id], Put(self._state, OPEN, lease=lease_id), noted)
 
     def open(self, again: bool = False) -> int | None:
         """The chord's lease, or None if it is done. `again`: a frozen chord is sent once more, with the same id."""
@@ -183,34 +211,34 @@ class _Chord:
         return int(state.lease)
 
     def _create(self, lease_id: int) -> Any:
-        txn, read = self._kv.txn().if_(Value(self._state) == OPEN), Get(self._state)
-        answers: list[Any] = txn.then(read).else_(Put(self._state, OPEN, lease=lease_id), read).commit().responses
-        return answers[-1].kvs[0]
+        read = Get(self._state)
+        created = self._commit([Value(self._state) == OPEN], [read], [Put(self._state, OPEN, lease=lease_id), read])
+        return created.responses[-1].kvs[0]
 
     def _adopt(self, lease_id: int) -> Any:
         """A sender before 0.3.3 writes no state, and its keys expire with the results."""
         for key in (self._header, self._size):
             if (pair := self._kv.get_kv(key)) is not None:
                 unchanged = ModRevision(key) == pair.mod_revision, missing(self._state)
-                self._kv.txn().if_(*unchanged).then(Put(key, pair.value, lease=lease_id)).commit()
-        txn, read = self._kv.txn().if_(missing(self._state)), Get(self._state)
-        answers: list[Any] = txn.then(Put(self._state, OPEN, lease=lease_id), read).else_(read).commit().responses
-        return answers[-1].kvs[0]
+                commit(self._kv, [*unchanged], Put(key, pair.value, lease=lease_id))
+        read = Get(self._state)
+        created = self._commit([missing(self._state)], [Put(self._state, OPEN, lease=lease_id), read], [read])
+        return created.responses[-1].kvs[0]
 
     def save_header(self, header: bytes) -> None:
         """It has the structure of nested groups, and workers before 0.3.3 need it to find the results."""
         lease_id, folder = self.open(again=True) or 0, self._backend._group_pieces(self.group_id)
         try:
-            self._kv.put(self._header, header, lease=lease_id)
+            put_or_reserve(self._kv, self._header, header, lease_id)
         except pieces.TOO_LARGE:
-            self._kv.put(self._header, pieces.store(self._kv, folder, header, lease_id), lease=lease_id)
+            put_or_reserve(self._kv, self._header, pieces.store(self._kv, folder, header, lease_id), lease_id)
 
     def set_size(self, size: int) -> None:
-        self._kv.put(self._size, str(size), lease=self.open(again=True) or 0)
+        put_or_reserve(self._kv, self._size, str(size), self.open(again=True) or 0)
 
     def add(self, task_id: str) -> None:
         if (lease_id := self.open()) is not None:
-            self._kv.put(self._added + str(task_id).encode(), b"", lease=lease_id)
+            put_or_reserve(self._kv, self._added + str(task_id).encode(), b"", lease_id)
 
     def count(self, part: Part) -> bool:
         """Store a part, unless it has returned before. Returns whether the callback is due."""
@@ -218,16 +246,17 @@ class _Chord:
         results = self._results + task_id + b"/"
         value = ensure_bytes(self._backend.encode(list(part)))
 
-        def put(key: bytes, lease_id: int, value: bytes) -> raftkv.TxnResult:
-            txn = self._kv.txn().if_(Value(self._state) == OPEN, Lease(self._state) == lease_id, missing(key))
+        def put(key: bytes, lease_id: int, value: bytes) -> Any:
+            is_new = [Value(self._state) == OPEN, Lease(self._state) == lease_id, missing(key)]
             writes = Put(key, b"", lease=lease_id), Put(results + position, value, lease=lease_id)
             earlier = Get(key), Range(prefix=results, keys_only=True)
-            return txn.then(*writes, *self._counts).else_(*earlier, *self._counts).commit()
+            full_leases = Range(prefix=self._full_leases)
+            return self._commit(is_new, [*writes, *self._counts, full_leases], [*earlier, *self._counts])
 
         key, lease_id = self._parts + task_id, self._backend._last_lease_id
         while True:
             try:
-                stored: Any = put(key, lease_id, value)
+                stored = put(key, lease_id, value)
             except pieces.TOO_LARGE:
                 if value.startswith(pieces.REFERENCE):
                     raise
@@ -236,8 +265,9 @@ class _Chord:
                 lease_id, value = opened, pieces.store(self._kv, self._pieces, value, opened)
                 continue
             if stored.succeeded:
-                self._backend._chord_leases.renew(lease_id)
-                return _is_complete(*stored.responses[2:])
+                for each in (lease_id, *(int(pair.key.rpartition(b"/")[2]) for pair in stored.responses[-1].kvs)):
+                    self._backend._chord_leases.renew(each)
+                return _is_complete(*stored.responses[2:-1])
             counted, earlier = stored.responses[:2]
             if counted.kvs:
                 if not earlier.kvs or any(pair.key == results + position for pair in earlier.kvs):
@@ -249,7 +279,8 @@ class _Chord:
 
     def finish(self, callback: Any) -> None:
         """Send the callback or fail it, and delete the keys."""
-        with self._kv.lock(self._lock):  # a part may run again elsewhere
+        # A part may run again elsewhere. A full cluster grants no lock, and then only the markers prevent a repetition.
+        with nullcontext() if self._is_cluster_full else self._kv.lock(self._lock):
             if self.open() is None:
                 return
             answers: list[Any] = self._kv.txn().then(Get(self._state), *self._counts).commit().responses
@@ -271,7 +302,7 @@ class _Chord:
                     # Celery 5.7 waits between the retries of a callback only if it is sent this way.
                     getattr(self._backend.app.amqp, "_retry_publish", call)(signature.delay, results)
             except Exception as error:
-                if _is_outage(error):
+                if _is_passing(error) or isinstance(error, TooManyKeys):
                     raise
                 logger.exception("Chord %r raised: %r", self.group_id, error)
                 is_final = step == "Join" and isinstance(error, ChordError)
@@ -286,9 +317,9 @@ class _Chord:
         ends = Put(self._state, DONE, lease=done_lease_id), Delete(self._size), *folders
         header = Delete(self._header), _delete_folder(self._backend._group_pieces(self.group_id))
         # A header that the user has saved meanwhile has the lease of results, and stays.
-        txn = self._kv.txn().if_(unfinished, Lease(self._header) == state.lease)
-        if not txn.then(*ends, *header).commit().succeeded:
-            self._kv.txn().if_(unfinished).then(*ends).commit()
+        is_ours = Lease(self._header) == state.lease
+        if not commit(self._kv, [unfinished, is_ours], *ends, *header) and not commit(self._kv, [unfinished], *ends):
+            raise OutcomeUnknown("another worker has changed the chord while its callback was sent")
 
     def _join(self) -> list[Any]:
         """The argument of the callback. Raises the error of the first part that has failed."""
@@ -411,10 +442,10 @@ def _delete_folder(folder: bytes) -> Delete:
     return Delete(folder, folder.removesuffix(b"/") + b"0")  # "0" follows "/"
 
 
-def _is_outage(error: BaseException | None) -> bool:
+def _is_passing(error: BaseException | None) -> bool:
     """Whether another attempt can succeed. Celery and kombu wrap the errors of the cluster in their own."""
     while error is not None and not isinstance(error, RaftKVError | ChordError):
         error = error.__cause__
     return isinstance(error, RaftKVError) and (
-        is_temporary(error) or isinstance(error, LeaseNotFound | LockLost | Compacted)
+        patience.can_repeat(error) or isinstance(error, LeaseNotFound | LockLost | Compacted)
     )

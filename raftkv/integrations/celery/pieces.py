@@ -9,7 +9,10 @@ from typing import Callable, Final, TypeVar
 
 import raftkv
 from raftkv.client.process import clock
-from raftkv.errors import LeaseExists, LeaseNotFound, RequestTooLarge, ValueTooLarge
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.errors import LeaseExists, LeaseNotFound, RequestTooLarge, TooManyKeys, ValueTooLarge
+from raftkv.integrations.celery.result_leases import put_or_reserve
 
 TOO_LARGE: Final = (ValueTooLarge, RequestTooLarge)
 PIECE_BYTES: Final = 512 * 1024
@@ -23,7 +26,7 @@ T = TypeVar("T")
 
 
 class Leases:
-    """One lease for all keys of a purpose that are written in the same slot of time, by any process."""
+    """One lease for all keys of a purpose that are written in the same slot of time, by any process, until it is full."""
 
     def __init__(self, kv: raftkv.Client, purpose: bytes, ttl_s: float) -> None:
         self._kv = kv
@@ -35,15 +38,20 @@ class Leases:
         """Call `write` with a lease that lasts for at least `ttl_s` from now, or with 0 if that is 0."""
         if not self.ttl_s:
             return write(0)
-        slot = clock.time() // (self.ttl_s * SLOT)
-        digest = sha256(b"%s %f %d" % (self._purpose, self.ttl_s, slot)).digest()
-        lease_id = int.from_bytes(digest[:8], "big") >> 1
+        slot, number = clock.time() // (self.ttl_s * SLOT), 0
+        while True:
+            digest = sha256(b"%s %f %d %d" % (self._purpose, self.ttl_s, slot, number)).digest()
+            with suppress(TooManyKeys):
+                return self._use(int.from_bytes(digest[:8], "big") >> 1, write)
+            number += 1
+
+    def _use(self, lease_id: int, write: Callable[[int], T]) -> T:
         try:
             self.renew(lease_id)
             return write(lease_id)
         except LeaseNotFound:
             with suppress(LeaseExists):
-                self._kv.lease_grant(self.ttl_s * (1 + SLOT), lease_id=lease_id)
+                run(reserve.grant(blocking(self._kv), self.ttl_s * (1 + SLOT), lease_id, ends_work=True))
             return write(lease_id)
 
     def renew(self, lease_id: int) -> None:
@@ -61,7 +69,7 @@ def store(kv: raftkv.Client, folder: bytes, data: bytes, lease_id: int) -> bytes
     """Write the pieces below `folder`, and return the reference to them. It is safe to repeat."""
     digest = sha256(data).hexdigest().encode()
     for start in range(0, len(data), PIECE_BYTES):
-        kv.put(b"%s%s/%012d" % (folder, digest, start), data[start : start + PIECE_BYTES], lease=lease_id)
+        put_or_reserve(kv, b"%s%s/%012d" % (folder, digest, start), data[start : start + PIECE_BYTES], lease_id)
     return REFERENCE + digest
 
 

@@ -8,11 +8,14 @@ from celery import Celery, chord, group
 from celery.app.trace import build_tracer
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError
+from kombu import pools
 
-import raftkv
-from raftkv.errors import OutcomeUnknown, Unreachable
+from raftkv.common.limits import Limits
+from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.integrations.celery import address, chords
-from raftkv.testing import Cluster
+from raftkv.testing import Cluster, _Line
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
 
 pytestmark = pytest.mark.filterwarnings("ignore:Results are not stored")
 URL = "raftkv://127.0.0.1:1"
@@ -96,12 +99,13 @@ class Shop:
 
     def chord_keys(self):
         pairs = self.kv.range(prefix="celery/", keys_only=True).kvs
-        return [pair.key for pair in pairs if pair.key[7:9] in (b"r/", b"l/") and b"task-meta" not in pair.key]
+        keys = [pair.key for pair in pairs if pair.key.startswith((b"celery/r/", b"celery/l/"))]
+        return [key for key in keys if not key.startswith((b"celery/r/celery-task-meta-", b"celery/r/leases/"))]
 
 
 @pytest.fixture
-def shop(monkeypatch):
-    cluster = Cluster(paced=False)
+def shop(monkeypatch, request):
+    cluster = Cluster(Limits(map_bytes=2**26, **getattr(request, "param", {})), paced=False)
     cluster.take_over(monkeypatch.setattr)
     monkeypatch.setattr(address, "_addresses", {})
     shop = Shop(cluster)
@@ -113,10 +117,8 @@ def shop(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def own_pools(monkeypatch):
+def own_pools():
     """kombu keeps connections for the whole process, by URL."""
-    from kombu import pools
-
     yield
     pools.reset()
 
@@ -206,11 +208,35 @@ def test_a_chord_lives_while_parts_return_and_an_abandoned_one_expires(shop, set
     assert shop.chord_keys() == []
 
 
+@pytest.mark.parametrize("shop", [{"lease_keys_max": 9}], indirect=True)
+def test_a_chord_may_have_more_keys_than_a_lease(shop):
+    shop.app.conf.result_chord_expires = 100
+    shop.echo.ignore_result = True
+    for _ in range(4):
+        chord([shop.echo.s(n) for n in range(10)])(shop.total.s())
+    for message in shop.take()[:20]:
+        shop.cluster.advance(8)
+        shop.run(message)
+    assert shop.run_all() == [list(range(10))] * 2
+
+
+def test_a_chord_ends_on_a_full_cluster(shop):
+    chord([shop.echo.s(n) for n in range(2)])(shop.total.s())
+    messages = shop.take()
+    shop.cluster.answer([ALARM, 0, True, NOSPACE])
+    with pytest.raises(NoSpace):
+        shop.kv.put("more", "x")
+    for message in messages:
+        shop.run(message)
+    assert shop.kv.count("celery/q/celery/") == 1
+    assert [key.rpartition(b"/")[2] for key in shop.chord_keys()] == [b"state"]
+
+
 def test_chords_share_a_lease(shop):
     for _ in range(5):
         shop.app.backend._chord_leases._renewed_at.clear()  # as in a new process
         chord([shop.echo.s(0)])(shop.total.s())
-    assert len({pair.lease for pair in shop.kv.scan("celery/r/")}) <= 2  # a slot of time may end meanwhile
+    assert len({pair.lease for pair in shop.kv.scan("celery/r/chord")}) <= 2  # a slot of time may end meanwhile
 
 
 @pytest.mark.parametrize("sizes", [[50_000] * 30, [1_200_000]], ids=["many", "one"])
@@ -271,8 +297,7 @@ def test_the_callback_is_sent_once_whichever_request_of_the_last_part_fails(shop
 
         return call
 
-    for name in ("_write", "_read"):
-        monkeypatch.setattr(raftkv.Client, name, failing(getattr(raftkv.Client, name)))
+    monkeypatch.setattr(_Line, "call", failing(_Line.call))
     shop.echo.ignore_result = True
     for step in count(1):
         chord([shop.echo.s(step)])(group(shop.total.s(), shop.total.s()))
