@@ -7,8 +7,8 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.integration.conftest import Cluster
 from tests.integration.test_celery import Worker
 
 pytestmark = pytest.mark.integration
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def member():
-    with Cluster(size=1) as cluster:
+    with Cluster(ClusterOptions(size=1)) as cluster:
         cluster.start()
         yield cluster
 

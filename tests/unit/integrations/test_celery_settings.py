@@ -2,14 +2,14 @@
 
 import json
 import pickle
+import re
 import ssl
 from pathlib import Path
 from typing import Any
 
 import pytest
 from celery import Celery
-from kombu import Connection
-from kombu.transport import redis
+from kombu import Connection, transport
 from kombu.utils.url import maybe_sanitize_url
 
 from raftkv import Tls
@@ -99,7 +99,10 @@ def test_the_tls_settings_of_amqp_and_redis(front: str, tmp_path: Path) -> None:
 
 def test_each_option_of_redis_is_honoured_or_gets_one_advice(caplog: pytest.LogCaptureFixture) -> None:
     options._warn_once.cache_clear()
-    names = {*redis.SentinelChannel.from_transport_options, "misspelt"}
+    source = Path(transport.__file__).with_name("redis.py").read_text()  # its import needs the package redis
+    tables = "".join(re.findall(r"(?s)from_transport_options = .*?\)", source))
+    names = {*re.findall(r"'(\w+)'", tables), "misspelt"}
+    assert {"visibility_timeout", "master_name"} < names
     for _ in range(2):
         Connection("raftkv://n1:1", transport_options=dict.fromkeys(names, "x")).as_uri()
     assert sorted(text.split("'")[1] for text in caplog.messages) == sorted(names - set(options.BROKER_OPTIONS))
