@@ -5,11 +5,12 @@ Each is a key that expires by its lease, and a client that asks for one waits at
 
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
 from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import AsyncResult
 from celery.signals import worker_process_shutdown
 from kombu.utils import json
 
@@ -188,6 +189,8 @@ class Backend(Chords):
         callback: Callable[..., Any] | None = None,
         propagate: bool = True,
     ) -> Any:
+        if timeout is not None and (deadline := _waiting.get()) is not None:
+            timeout = deadline.remaining_s  # reading the parents has taken a part of it
         result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -275,6 +278,22 @@ class Backend(Chords):
                 earlier = partial(self.kv.range, newest.key, revision=found[-1].mod_revision - 1)
                 found += self._read_until(deadline, earlier).kvs
         return found[::-1]
+
+
+def _with_deadline(get: Callable[..., T]) -> Callable[..., T]:
+    """`get()` reads the parents of a result before it tells the backend its timeout, and Celery has no hook there."""
+
+    @wraps(get)
+    def call(result: Any, timeout: float | None = None, *args: Any, **options: Any) -> T:
+        if not isinstance(result.backend, Backend):
+            return get(result, timeout, *args, **options)
+        with _reading_until(Deadline(timeout)):
+            return get(result, timeout, *args, **options)
+
+    return call
+
+
+AsyncResult.get = AsyncResult.wait = _with_deadline(AsyncResult.get)
 
 
 def _flush(**_: Any) -> None:

@@ -31,7 +31,7 @@ DAY_S = 86_400
 def cluster(request, monkeypatch):
     cluster = Cluster(Limits(map_bytes=2**26, **getattr(request, "param", {})), upkeep=False, paced=False)
     cluster.take_over(monkeypatch.setattr)
-    monkeypatch.setattr(cluster, "pass_time", lambda: cluster.advance(0.02))
+    monkeypatch.setattr(cluster, "pass_time", lambda: cluster.advance(0.1))
     monkeypatch.setattr(address, "_addresses", {})
     monkeypatch.setattr(result_leases, "_leases", {})
     options._warn_once.cache_clear()
@@ -218,6 +218,7 @@ def test_a_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
 
 WAITS = {
     "get": lambda app, timeout: [app.AsyncResult("id").get(timeout=timeout)],
+    "chain": lambda app, timeout: [app.AsyncResult("id", parent=app.AsyncResult("parent")).get(timeout)],
     "join": lambda app, timeout: app.ResultSet([app.AsyncResult("id")]).join(timeout=timeout),
     "join_native": lambda app, timeout: app.ResultSet([app.AsyncResult("id")]).join_native(timeout=timeout),
     "get_many": lambda app, timeout: [meta["result"] for _, meta in app.backend.get_many(["id"], timeout=timeout)],
