@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class Leases:
-    """One lease for all keys of a purpose that are written in the same slot of time, by any process, until it is full."""
+    """The keys of a purpose that any process writes in one slot of time share a lease, until it is full."""
 
     def __init__(self, kv: raftkv.Client, purpose: bytes, ttl_s: float) -> None:
         self._kv = kv

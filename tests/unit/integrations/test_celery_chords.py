@@ -13,6 +13,8 @@ from kombu import pools
 from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.integrations.celery import address, chords
+from raftkv.integrations.celery.receiver import Delivery
+from raftkv.integrations.celery.transport import unpack
 from raftkv.testing import Cluster, _Line
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
@@ -61,7 +63,6 @@ class Shop:
 
         self.echo, self.text, self.fail, self.errback = map(task, (echo, text, fail, errback))
         self.total, self.grow, self.become = (task(each, bind=True) for each in (total, grow, become))
-        self.connection = app.connection_for_read()
 
     @property
     def kv(self):
@@ -69,8 +70,10 @@ class Shop:
 
     def take(self):
         messages = []
-        while self.kv.count("celery/q/celery/"):
-            messages.append(self.connection.default_channel.basic_get("celery", no_ack=True))
+        channel = self.app.connection_for_read().default_channel
+        for pair in self.kv.scan("celery/q/celery/"):
+            messages.append(channel.Message(unpack(Delivery("celery", pair.value, "tag")), channel=channel))
+            self.kv.delete(pair.key)
         return messages
 
     def run(self, message):
@@ -111,7 +114,6 @@ def shop(monkeypatch, request):
     shop = Shop(cluster)
     monkeypatch.setattr("celery._state._tls.current_app", shop.app)
     yield shop
-    shop.connection.close()
     shop.app.pool.force_close_all()
     cluster.close()
 
@@ -197,13 +199,10 @@ def test_a_chord_lives_while_parts_return_and_an_abandoned_one_expires(shop, set
     for _ in range(2):
         chord([shop.echo.s(n) for n in range(3)])(shop.total.s())
     messages = shop.take()
-    shop.connection.close()  # or its lease would be renewed for days
-    shop.connection = shop.app.connection_for_read()
     for message in messages[2:]:
         shop.cluster.advance(pause_s)
         shop.run(message)
     assert shop.run_all() == [[0, 1, 2]]
-    shop.connection.close()
     shop.cluster.advance(max(2 * pause_s, 2 * chords.DONE_S))
     assert shop.chord_keys() == []
 
@@ -223,7 +222,7 @@ def test_a_chord_may_have_more_keys_than_a_lease(shop):
 def test_a_chord_ends_on_a_full_cluster(shop):
     chord([shop.echo.s(n) for n in range(2)])(shop.total.s())
     messages = shop.take()
-    shop.cluster.answer([ALARM, 0, True, NOSPACE])
+    shop.cluster.answer([ALARM, 0, 1, NOSPACE, True])
     with pytest.raises(NoSpace):
         shop.kv.put("more", "x")
     for message in messages:
@@ -244,7 +243,6 @@ def test_the_results_may_be_larger_than_a_value_also_for_a_retry(shop, sizes):
     shop.text.ignore_result = True
     chord([shop.text.s(size) for size in sizes])(shop.total.s(retries=1))
     assert shop.run_all() == [["x" * size for size in sizes]]
-    shop.connection.close()
     shop.cluster.advance(26 * HOUR_S)
     assert shop.chord_keys() == []
 
