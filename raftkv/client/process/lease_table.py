@@ -19,8 +19,8 @@ ROWS_MAX: Final = 2**20  # rows that were never used take no memory
 _ROWS, _IS_PAUSED = range(2)
 _HEADER: Final = 2
 # The cells of a row. It is in use while its id is not 0. The lease process writes only the last one.
-_ID, _TTL, _IS_SHARED, _VALID_UNTIL, _REPORT = range(5)
-_ROW: Final = 5
+_ID, _TTL, _IS_SHARED, _IS_PATIENT, _VALID_UNTIL, _REPORT = range(6)
+_ROW: Final = 6
 _BYTES: Final = 8 * (_HEADER + _ROW * ROWS_MAX)
 
 # A report is `time * _TAGS + id % _TAGS`. The row may have been given to another lease during a renewal, and one word
@@ -107,6 +107,11 @@ class LeaseTable:
             return 0.0
         return max(reported, self._cells[first_cell + _VALID_UNTIL] / 1000)
 
+    def is_wanted(self, lease: Lease, now: float) -> bool:
+        """Whether a renewal is of use. A lease that has run out is lost for the program, unless it is patient."""
+        ends_at = self.ends_at(lease.first_cell, lease.lease_id)
+        return ends_at > (0.0 if self._cells[lease.first_cell + _IS_PATIENT] else now)
+
     def report(self, lease: Lease, valid_until: float | None) -> None:
         """The lease was renewed. None: it does not exist."""
         time_ms = _GONE if valid_until is None else min(int(1000 * valid_until), _TIME_MS_MAX)
@@ -124,11 +129,12 @@ class Row:
         self._lease_id = lease_id
         self._generation = fork.generation
 
-    def fill(self, ttl_s: float, is_shared: bool, valid_until: float) -> None:
-        """From now on the lease process looks after the lease."""
+    def fill(self, ttl_s: float, is_shared: bool, valid_until: float, is_patient: bool = False) -> None:
+        """From now on the lease process looks after the lease. `is_patient`: until the cluster says that it is gone."""
         cells, first = self._cells, self._first
         cells[first + _TTL] = int(1000 * ttl_s)
         cells[first + _IS_SHARED] = is_shared
+        cells[first + _IS_PATIENT] = is_patient
         cells[first + _REPORT] = 0  # of an earlier lease with this id
         self.publish(valid_until)
         cells[first + _ID] = self._lease_id  # last: the program may be killed before

@@ -113,6 +113,7 @@ class LeaseRenewer:
         """`new_dispatcher` can be pickled. `client_view`: what the client's other connections know of the members."""
         self._owner = owner
         self._timeout_s = options.timeout_s
+        self.new_dispatcher = new_dispatcher
         self._dispatcher = new_dispatcher()
         self._client_view = client_view
         self._schedule = RenewalSchedule()

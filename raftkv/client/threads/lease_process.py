@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Callable, Final
 
 from raftkv.client.process import detached, fork
-from raftkv.client.process.lease_table import LeaseTable
+from raftkv.client.process.lease_table import LeaseTable, Row
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.lease_schedule import Renewal
@@ -55,6 +55,13 @@ class LeaseProcess:
         """Have it look after a lease until `renewal.stop_sharing`. One thread at a time may call this."""
         row = renewal.shared_times = self._table.new_row(renewal.lease_id)
         row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)  # last: an interrupted caller can withdraw it
+
+    def add_patient(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
+        """Have it renew a lease until `withdraw`, also after an outage of any length, and never revoke it."""
+        with self._lock:
+            row = self._table.new_row(lease_id)
+        row.fill(ttl_s, True, valid_until, is_patient=True)
+        return row
 
     def pause(self, is_paused: bool) -> None:
         """Have it renew nothing, or go on."""

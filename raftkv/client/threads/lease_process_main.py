@@ -63,8 +63,8 @@ class Keeper:
         # The pipe alone is not enough: a child that C code has forked keeps it open.
         while not pipe.poll(1000 * wait_s) and state_of(self._stat) != "ended":
             now, cpu_s = lease_clock(), process_time()
-            # A lease that has run out is lost for the program, which may have told its holder so.
-            due = sorted(lease for lease in self._table.leases(now, OVERDUE_BEFORE_END) if lease.ends_at > now)
+            overdue = self._table.leases(now, OVERDUE_BEFORE_END)
+            due = sorted(lease for lease in overdue if self._table.is_wanted(lease, now))
             wait_s = max(LOOK_S, (process_time() - cpu_s) / SCAN_SHARE_MAX) if not due else LOOK_S
             for first in range(0, len(due), LEASES_PER_REQUEST):
                 if self._table.is_paused or state_of(self._stat) != "running":
@@ -86,7 +86,7 @@ class Keeper:
             return  # they stay overdue
         for lease, ttl_ms in zip(due, ttls_ms, strict=True):
             # An answer after the lease's end is too late.
-            if lease_clock() < self._table.ends_at(lease.first_cell, lease.lease_id):
+            if self._table.is_wanted(lease, lease_clock()):
                 self._table.report(lease, sent_at + ttl_ms / 1000 if ttl_ms else None)
 
     def revoke_all(self) -> None:

@@ -30,12 +30,17 @@ from urllib.parse import quote
 from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, WatchCompacted, exists
 from raftkv.client.lanes import LANES_MAX
 from raftkv.client.process import fork
+from raftkv.client.process.clock import lease_clock
+from raftkv.client.recipes.base import reserve
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import BranchItem
-from raftkv.errors import LeaseNotFound, RaftKVError
+from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError
+from raftkv.integrations.celery import room
 
 if TYPE_CHECKING:
     from raftkv import AsyncClient, AsyncGuarded, Client
+    from raftkv.client.process.lease_table import Row
+    from raftkv.client.threads.lease_process import LeaseProcess
 
 T = TypeVar("T")
 
@@ -43,7 +48,7 @@ MOVES_MAX: Final = 24  # in one transaction: its 128 operations are shared with 
 KEYS_MAX: Final = 100  # that one request takes or deletes
 BYTES_MAX: Final = 512 * 1024  # of messages in one transaction
 FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the watch ends
-UNLIMITED: Final = 1_000  # messages that a channel without a prefetch count takes before they are acknowledged
+AHEAD_MAX: Final = 1_000  # messages that a channel without a prefetch count has taken and its consumer has not seen
 BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.016
 PAUSE_S: Final = 0.005
@@ -90,7 +95,8 @@ class Receiver:
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
         """Waits for the lease.
 
-        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError.
+        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError
+        and NoRoom.
         """
         self.prefix = prefix
         self.deliver = deliver
@@ -100,16 +106,35 @@ class Receiver:
         self._generation = fork.generation
         self._tasks: set[asyncio.Task[Any]] = set()
         self._pullers: list[Puller] = []
+        self._subscriptions: dict[str, asyncio.Task[None]] = {}
+        self._valid_until = 0.0
+        self._kept: tuple[LeaseProcess, Row] | None = None
         self._tags = count()
         self._closing = asyncio.Event()
         self._begun: Future[None] = Future()
         self._ended = client.start(self._run)
-        self._begun.result()
+        try:
+            self._begun.result()
+        except room.REFUSALS as refusal:
+            raise room.NoRoom(str(refusal)) from refusal
 
     @property
     def is_inherited(self) -> bool:
         """Whether this is a copy in a forked child, which must not touch what the parent holds."""
         return self._generation != fork.generation
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether some wait for their acknowledgement."""
+        return any(puller.held for puller in self._pullers)
+
+    def keep_while_blocked(self) -> None:
+        """From now on, the lease lasts while the user's code blocks this process. That takes a second one."""
+        from raftkv.integrations.celery.keeper import lease_process_of
+
+        if self._kept is None and (process := lease_process_of(self._client)) is not None:
+            self._kept = process, process.add_patient(self.lease_id, self._ttl_s, self._valid_until)
+            process.keep_running()
 
     def call(self, function: "Callable[[], Coroutine[Any, Any, T]]") -> T:
         """Run a coroutine in the event loop, and wait for it."""
@@ -119,6 +144,8 @@ class Receiver:
         """Give everything back."""
         if self.is_inherited or self._ended.done():
             return
+        if self._kept is not None:
+            self._kept[1].withdraw()
         self.wake(self._closing)
         try:
             self._ended.result(END_S)
@@ -134,8 +161,17 @@ class Receiver:
     def subscribe(self, queue: str, exchange: str) -> None:
         """Deliver what is sent to a fanout exchange from now on."""
         begun: Future[None] = Future()
-        self._loop.call_soon_threadsafe(lambda: self.begin(self._subscribe(queue, exchange, begun)))
+
+        def begin() -> None:
+            self._unsubscribe(queue)
+            self._subscriptions[queue] = self.begin(self._subscribe(queue, exchange, begun))
+
+        self._loop.call_soon_threadsafe(begin)
         begun.result()
+
+    def unsubscribe(self, queue: str) -> None:
+        """Deliver no more of its fanout exchange to a queue."""
+        self._loop.call_soon_threadsafe(self._unsubscribe, queue)
 
     def wake(self, event: asyncio.Event) -> None:
         """Set an event of the event loop."""
@@ -154,6 +190,10 @@ class Receiver:
         task.add_done_callback(self._on_done)
         return task
 
+    def _unsubscribe(self, queue: str) -> None:
+        if (task := self._subscriptions.pop(queue, None)) is not None:
+            task.cancel()
+
     def _on_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -162,13 +202,14 @@ class Receiver:
     async def _run(self, kv: "AsyncClient") -> None:
         self.kv, self._loop = kv, asyncio.get_running_loop()
         try:
-            lease = await kv.lease_grant(self._ttl_s)
+            self._valid_until = lease_clock() + self._ttl_s
+            lease = await reserve.grant(kv, self._ttl_s, ends_work=True)
             try:
                 self.lease_id = lease.id
                 number, name = b"%x" % lease.id, f"{gethostname()}:{getpid()}"
                 self.held_prefix = self.prefix + b"u/" + number + b"/"
                 alive, owner = self.prefix + b"w/" + number, self.prefix + b"o/" + number
-                made = await kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)).commit()
+                made = await room.commit(kv, kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)))
                 self._alive = kv.guarded(alive, made.revision)
                 self.begin(self._renew())
                 self.begin(self._rescue())
@@ -195,12 +236,17 @@ class Receiver:
         """
         while True:
             await asyncio.sleep(self._ttl_s / 4)
+            sent_at = lease_clock()
             try:
-                await self.kv.lease_keep_alive_once(self.lease_id)
+                self._valid_until = sent_at + await self.kv.lease_keep_alive_once(self.lease_id)
             except LeaseNotFound:
                 raise lost_error() from None
             except RaftKVError:
                 pass  # no member has answered within the client's timeout
+            if self._kept is not None:
+                process, row = self._kept
+                row.publish(self._valid_until)
+                process.keep_running()
 
     async def _subscribe(self, queue: str, exchange: str, begun: "Future[None]") -> None:
         try:
@@ -214,14 +260,19 @@ class Receiver:
             begun.set_exception(error)
 
     async def take(self, queue: str, limit: int, *, no_ack: bool) -> list[KeyValue]:
-        """The first messages of a queue. Raises LockLost."""
+        """The first messages of a queue. Raises LockLost and NoSpace."""
         name = part(queue) + b"/"
-        held = None if no_ack else self.held_prefix + name
-        command = requests.take(self._alive._guards, self.prefix + b"q/" + name, limit, held)
+        free, held = self.prefix + b"q/" + name, None if no_ack else self.held_prefix + name
+        command = requests.take(self._alive._guards, free, limit, held)
         try:
-            # A held message needs no read first. If it was so large that its answer is lost, the connection ends and
-            # gives it back.
-            return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
+            try:
+                # A held message needs no read first. If it was so large that its answer is lost, the connection ends
+                # and gives it back.
+                return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
+            except NoSpace as refusal:
+                if held is None or refusal.may_have_happened:
+                    raise
+                return await room.take(self.kv, self._alive._guards[0], free, limit, held)
         except FencingTokenStale:
             raise lost_error() from None
 
@@ -240,7 +291,11 @@ class Receiver:
 
     async def _rescue_one(self, number: bytes) -> None:
         await asyncio.sleep(random() / 4)  # all workers want to: one begins, and most others find nothing
-        await self._restore(number)
+        try:
+            await self._restore(number)
+        except NoSpace as refusal:
+            await room.wait(refusal)
+            self.begin(self._rescue_one(number))
 
     async def _restore(self, number: bytes) -> None:
         """Move everything back that the lease with this number had taken."""
@@ -254,7 +309,7 @@ class Receiver:
                 if moves and size > BYTES_MAX:
                     break
                 moves.append(self.move_back(pair, held))
-            await self.kv.txn().then(*moves or [Delete(owner)]).commit()
+            await room.commit(self.kv, self.kv.txn().then(*moves or [Delete(owner)]))
 
     def move_back(self, pair: KeyValue, held_prefix: bytes) -> BranchItem:
         """A part of a transaction: if the message is still held, it gets its old place in the queue."""
@@ -294,7 +349,11 @@ class Puller:
         self._sources: dict[str, Source] = {}
         self._done: deque[KeyValue] = deque()
         self._returned: deque[KeyValue] = deque()
+        self._settling = asyncio.Lock()
+        self._unseen: set[str] = set()
+        """The tags of held messages that are on their way to the consumer."""
         self._wake = asyncio.Event()
+        self._is_settling = False
         self._is_woken = False
         self._backoff_s = 0.0
         """Grows while other workers are faster.
@@ -318,6 +377,22 @@ class Puller:
         if (held := self.held.pop(tag, None)) is not None:
             self._done.append(held)
             self.wake_up()
+
+    def forget(self, tag: str) -> None:
+        """The process that runs the message's task deletes it."""
+        if self.held.pop(tag, None) is not None:
+            self.wake_up()
+
+    def on_seen(self, tag: str) -> None:
+        """The message has reached the thread that consumes."""
+        self._unseen.discard(tag)
+        if not self._prefetch_count:
+            self.wake_up()
+
+    def flush(self) -> None:
+        """Wait until the cluster knows what was acknowledged or given back so far. Raises RaftKVError."""
+        if self._done or self._returned or self._is_settling:
+            self._receiver.call(self._flush)
 
     def give_back(self, tag: str) -> None:
         """The message is free again, at its old place in the queue."""
@@ -349,9 +424,12 @@ class Puller:
 
     async def _consume(self, queue: str, no_ack: bool) -> None:
         self._sources[queue] = Source(queue, self._receiver.prefix + b"q/" + part(queue) + b"/", no_ack)
+        self._begin()
+        self._wake.set()
+
+    def _begin(self) -> None:
         if self._task is None:
             self._task = self._receiver.begin(self._run())
-        self._wake.set()
 
     async def _cancel(self, queue: str) -> None:
         source = self._sources.pop(queue, None)
@@ -389,35 +467,65 @@ class Puller:
 
         The requests are sent together, so that they can share an entry of the log. Returns whether there was anything.
         """
-        requests = [self._settle()] if self._done or self._returned else []
-        room = 0 if self._returned else (self._prefetch_count or UNLIMITED) - len(self.held)
+        requests = [self._settle_or_wait()] if self._done or self._returned else []
+        places = self._prefetch_count - len(self.held) if self._prefetch_count else AHEAD_MAX - len(self._unseen)
         # More takes than the client has lanes would wait for each other. The other queues come first in the next turn.
-        takes_max = min(max(room, 0), LANES_MAX)
+        takes_max = 0 if self._returned else min(max(places, 0), LANES_MAX)
         sources = [source for source in self._sources.values() if source.may_have_messages][:takes_max]
         for source in sources:
             self._sources[source.queue] = self._sources.pop(source.queue)  # the others are first next time
-            requests.append(self._take(source, min(room // len(sources), KEYS_MAX)))
+            requests.append(self._take(source, min(places // len(sources), KEYS_MAX)))
         await asyncio.gather(*requests)
         return bool(requests)
 
-    async def _settle(self) -> None:
-        """Delete messages that were acknowledged, and give one back: it may be large."""
-        receiver = self._receiver
-        done = [self._done.popleft() for _ in range(min(len(self._done), KEYS_MAX))]
-        txn = receiver.kv.txn().then(*(Delete(pair.key) for pair in done))
-        if self._returned:
-            txn.then(receiver.move_back(self._returned.popleft(), receiver.held_prefix))
+    async def _flush(self) -> None:
+        for _ in range(1 + len(self._done) // KEYS_MAX + len(self._returned)):
+            await self._settle()
+
+    async def _settle_or_wait(self) -> None:
         try:
-            await txn.commit(timeout=OUTAGE_S)
-        except BaseException:
-            self._done.extendleft(done)  # `finish` tries again
-            raise
+            await self._settle()
+        except NoSpace as refusal:
+            await room.wait(refusal)
+
+    async def _settle(self, *, gives_back: bool = True) -> None:
+        """Delete messages that were acknowledged, and give one back: it may be large. Raises NoSpace for that one."""
+        kv = self._receiver.kv
+        async with self._settling:
+            self._is_settling = True  # first, so that `flush` sees each message here or in its list
+            done = [self._done.popleft() for _ in range(min(len(self._done), KEYS_MAX))]
+            returned = [self._returned.popleft()] if gives_back and self._returned else []
+            deletes = [Delete(pair.key) for pair in done]
+            moves = [self._receiver.move_back(pair, self._receiver.held_prefix) for pair in returned]
+            try:
+                if deletes or moves:
+                    await kv.txn().then(*deletes, *moves).commit(timeout=OUTAGE_S)
+                done, returned = [], []
+            except NoSpace:
+                if deletes:
+                    await kv.txn().then(*deletes).commit(timeout=OUTAGE_S)  # they need no space
+                done = []
+                await room.commit(kv, kv.txn().then(*moves))
+                returned = []
+            finally:
+                self._done.extendleft(done)  # for the next attempt
+                self._returned.extendleft(returned)
+                self._is_settling = False
 
     async def _take(self, source: Source, limit: int) -> None:
         expected = dict(source.found)
-        taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
+        try:
+            taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
+        except NoSpace as refusal:
+            if refusal.may_have_happened:
+                raise lost_error() from refusal  # the end of the connection gives back what it may hold
+            await room.wait(refusal)
+            return
         for pair in taken:
-            self._receiver.deliver(self._delivery(source.queue, pair, source.no_ack))
+            delivery = self._delivery(source.queue, pair, source.no_ack)
+            if not source.no_ack:
+                self._unseen.add(delivery.tag)
+            self._receiver.deliver(delivery)
         # The watch reports later what is gone. Until then, the next turn would ask for it again.
         if taken:
             for pair in taken:
@@ -462,6 +570,7 @@ class Puller:
     async def _get(self, queue: str) -> Delivery | None:
         receiver = self._receiver
         prefix = receiver.prefix + b"q/" + part(queue) + b"/"
+        self._begin()
         # Programs poll with it, and a read costs the cluster less than a write.
         page = await receiver.kv.range(prefix=prefix, limit=1, keys_only=True, counted=False)
         taken = page.kvs and await receiver.take(queue, 1, no_ack=False)
@@ -469,5 +578,5 @@ class Puller:
 
     async def finish(self) -> None:
         """Delete what was acknowledged, before everything else becomes free."""
-        while self._done:
-            await self._settle()
+        while self._done or self._is_settling:
+            await self._settle(gives_back=False)

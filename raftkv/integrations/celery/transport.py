@@ -2,6 +2,7 @@
 
 import atexit
 import socket
+import sys
 import threading
 from collections import deque
 from concurrent.futures import Future
@@ -22,7 +23,9 @@ from kombu.utils.json import JSONEncoder, object_hook
 import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
+from raftkv.client.recipes.base import reserve
 from raftkv.errors import LeaseNotFound, RaftKVError
+from raftkv.integrations.celery import room
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, without_password
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
 
@@ -48,6 +51,7 @@ CONNECTION_ERRORS: Final = (
     errors.ClientClosed,
     errors.LeaseNotFound,
     errors.LockLost,
+    room.NoRoom,
 )
 
 logger = get_logger(__name__)
@@ -129,7 +133,8 @@ class Sender:
 
     async def _write(self, kv: raftkv.AsyncClient, writes: list[tuple[Write, "Future[None]"]]) -> None:
         try:
-            await kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes)).commit()
+            txn = kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes))
+            await reserve.commit(kv, txn, ends_work=all(room.is_control(write.key) for write, _ in writes))
         except BaseException as error:
             if len(writes) > 1 and isinstance(error, RaftKVError) and not error.may_have_happened:
                 for each in writes:  # perhaps only one of them is refused
@@ -265,6 +270,7 @@ class QoS(virtual.QoS):
     def ack(self, delivery_tag: str) -> None:
         super().ack(delivery_tag)
         self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         super().ack(delivery_tag)
@@ -272,6 +278,12 @@ class QoS(virtual.QoS):
             self.channel.puller.give_back(delivery_tag)
         else:
             self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
+
+    def _flush_if_polled(self) -> None:
+        """A program that polls may end at once, or look for the message that it has given back."""
+        if self.channel.is_polled:
+            self.channel.puller.flush()
 
     def restore_unacked(self) -> list[Any]:
         self._delivered.clear()
@@ -288,6 +300,7 @@ class Channel(virtual.Channel):
     supports_fanout = True
     body_encoding = None  # msgpack holds bytes
     confirm_publish = True
+    is_polled = False
     from_transport_options = (*virtual.Channel.from_transport_options, "confirm_publish")
 
     def __init__(self, connection: "Transport", **options: Any) -> None:
@@ -345,9 +358,9 @@ class Channel(virtual.Channel):
             return
         kv, key = self.connection.kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
         if queue in self._transient:
-            kv.put(key, b"", lease=self.connection.receiver.lease_id)
+            self.connection.put_with_lease(key)
         elif kv.get(key) is None:
-            kv.put(key, b"")
+            room.put(kv, key)
         self.connection.tables.pop(exchange, None)
 
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
@@ -392,12 +405,21 @@ class Channel(virtual.Channel):
         if queue in self._exchanges:
             self.connection.receiver.subscribe(queue, self._exchanges[queue])
         else:
+            if not no_ack:
+                self.connection.receiver.keep_while_blocked()
             self.puller.consume(queue, no_ack)
+        if "celery.worker" in sys.modules:  # kombu is also used without Celery
+            from raftkv.integrations.celery import starts
+
+            starts.install()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
-        if queue is not None and queue not in self._exchanges and "puller" in self.__dict__:
+        if queue in self._exchanges and "receiver" in self.connection.__dict__:
+            if not self.connection.receiver.is_inherited:
+                self.connection.receiver.unsubscribe(queue)
+        elif queue is not None and "puller" in self.__dict__:
             self.puller.cancel(queue)
             self.connection.refuse(queue)
 
@@ -408,9 +430,13 @@ class Channel(virtual.Channel):
         return unpack(delivery)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+        self.is_polled = True
         message = super().basic_get(queue, no_ack, **options)
-        if no_ack and message is not None:
+        if message is not None and no_ack:
             self.puller.ack(message.delivery_tag)
+            self.puller.flush()
+        elif message is not None and queue not in self._transient:  # senders poll such queues for their results
+            self.connection.receiver.keep_while_blocked()
         return message
 
 
@@ -456,13 +482,30 @@ class Transport(virtual.Transport):
         ttl_s = self.client.transport_options.get("lease_ttl", LEASE_TTL_S)
         return Receiver(self.kv, self.prefix, ttl_s, self.inbox.put)
 
+    def put_with_lease(self, key: bytes) -> None:
+        """A key that ends with this connection. One that has lost its lease while it was idle gets a new one."""
+        try:
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+        except LeaseNotFound:
+            if self._callbacks or self.receiver.holds_messages:
+                raise
+            self.receiver.close()
+            del self.receiver
+            for channel in self.channels:
+                channel.__dict__.pop("puller", None)
+            self.inbox.take_all()  # the news that the lease has ended
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+
     def send(self, write: Write, confirmed: bool) -> None:
         """Publish a message. Raises OperationalError if it may be published: kombu tries again after other errors."""
         if not confirmed:
             sender_of(self.kv).send(write)
             return
         try:
-            self.kv.put(write.key, write.value, lease=write.lease_id)
+            if room.is_control(write.key):
+                room.put(self.kv, write.key, write.value, write.lease_id)
+            else:
+                self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:
             pass  # the queue has ended with its consumer
         except RaftKVError as error:
@@ -503,6 +546,8 @@ class Transport(virtual.Transport):
     def _deliver_item(self, item: Delivery | BaseException) -> None:
         if isinstance(item, BaseException):
             raise item
+        if item.puller is not None:
+            item.puller.on_seen(item.tag)
         callback = self._callbacks.get(item.queue)
         if callback is not None:
             callback(unpack(item))

@@ -1,0 +1,89 @@
+"""What has to reach the cluster before a worker starts a task.
+
+Celery only notes an early acknowledgement for its event loop, and starts the task. If that crashes the worker or keeps
+the GIL, the message is still held, and goes to the next worker. So whoever runs the task first deletes the message, and
+starts only if it was still there. Celery has no signal that can hold a task back, so this wraps the pool's `on_apply`.
+"""
+
+from contextlib import suppress
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Callable
+
+from billiard.einfo import ExceptionInfo
+from celery import current_app, signals
+from celery.exceptions import Ignore
+from celery.utils.log import get_logger
+
+from raftkv.errors import RaftKVError
+from raftkv.integrations.celery.receiver import OUTAGE_S, Puller
+
+if TYPE_CHECKING:
+    from raftkv import Client
+
+IN_PROCESS = frozenset(f"celery.concurrency.{name}" for name in ("solo", "thread", "gevent", "eventlet"))
+
+logger = get_logger(__name__)
+
+
+def install() -> None:
+    """For the workers of this process that are not ready yet."""
+    signals.worker_ready.connect(_wrap_pool)
+
+
+def _wrap_pool(sender: Any, **details: Any) -> None:
+    pool, connection = sender.pool, sender.connection
+    if connection.transport.driver_type == "raftkv":
+        is_in_process = any(kind.__module__ in IN_PROCESS for kind in type(pool).__mro__)
+        confirms = connection.transport_options.get("confirm_ack", True)
+        pool.on_apply = partial(_apply, pool.on_apply, is_in_process, confirms)
+
+
+def _apply(
+    on_apply: Callable[..., Any], is_in_process: bool, confirms: bool, target: Any, *args: Any, **options: Any
+) -> Any:
+    accept: Any = options.get("accept_callback")
+    request: Any = getattr(accept, "__self__", None)
+    message: Any = getattr(request, "message", None)
+    if message is None or "raftkv_token" not in message.headers:
+        return on_apply(target, *args, **options)
+    puller = message.channel.puller
+    if confirms and not request.task.acks_late:
+        target = partial(_start_once, message.headers["raftkv_token"][0], target)
+        options["accept_callback"] = partial(_accept, puller, message.delivery_tag, accept)
+    if is_in_process:
+        # Celery would leave them to its event loop, which the next task may block.
+        request._on_ack, request._on_reject = message.ack_log_error, message.reject_log_error
+        target = partial(_start_settled, puller, target)
+    return on_apply(target, *args, **options)
+
+
+def _accept(puller: Puller, tag: str, accept: Callable[..., Any], *args: Any) -> None:
+    puller.forget(tag)  # if the worker deleted it, too, `_start_once` could not tell that from another worker's take
+    accept(*args)
+
+
+def _start_settled(puller: Puller, trace: Callable[..., Any], *args: Any) -> Any:
+    with suppress(RaftKVError):  # the puller tries again, and ends the connection if it fails, too
+        puller.flush()
+    return trace(*args)
+
+
+def _start_once(key: str, trace: Callable[..., Any], name: str, task_id: str, *args: Any) -> Any:
+    try:
+        was_held = _client_of(current_app._get_current_object()).delete(key, timeout=OUTAGE_S)
+    except RaftKVError as error:
+        logger.error("%s[%s] is not started, because it could not be acknowledged: %s", name, task_id, error)
+    else:
+        if was_held:
+            return trace(name, task_id, *args)
+        logger.warning("%s[%s] is not started here: its message has gone back to the queue", name, task_id)
+    try:
+        raise Ignore
+    except Ignore:
+        return 1, ExceptionInfo(), 0.0  # as Celery's tracer reports a task that leaves no state
+
+
+@cache
+def _client_of(app: Any) -> "Client":
+    client: Client = app.connection_for_read().transport.kv
+    return client
