@@ -11,6 +11,8 @@ import raftkv
 import raftkv.integrations.celery.alias
 from raftkv.errors import NoSpace, TooManyLeases
 from raftkv.integrations.celery import receiver
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.integration.celery_pool_tasks import LEASE_TTL_S, make_app
 from tests.integration.test_celery import Worker
@@ -104,7 +106,7 @@ def test_a_consumer_takes_and_gives_back_without_space_or_leases(make_cluster):
             producer.publish([number], routing_key="a")
         with pytest.raises(TooManyLeases):
             [kv.lease_grant(600) for _ in range(41)]
-        kv.alarm_raise("NOSPACE")
+        kv._write([ALARM, 0, 77, NOSPACE, True], None)
         with pytest.raises(NoSpace):
             producer.publish([3], routing_key="a")
 

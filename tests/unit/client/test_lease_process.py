@@ -285,6 +285,17 @@ def test_a_late_report_does_not_count_for_the_next_lease_in_that_row(tables):
         assert (row.valid_until(), process.leases()[0].ends_at) == (0, 108)
 
 
+@pytest.mark.parametrize("is_patient", [False, True])
+def test_only_a_patient_lease_is_renewed_after_its_end_and_only_until_it_is_gone(tables, is_patient):
+    program, process = tables
+    row = program.new_row(7)
+    row.fill(10, True, 110, is_patient)
+    (lease,) = process.leases()
+    assert (process.is_wanted(lease, 109), process.is_wanted(lease, 500)) == (True, is_patient)
+    process.report(lease, None)
+    assert not process.is_wanted(lease, 109)
+
+
 @pytest.mark.parametrize(("reported", "ends_at"), [(125, 125), (None, 0)], ids=["renewed", "revoked"])
 def test_the_program_reads_a_report_before_its_thread_has_run_and_keeps_it(tables, reported, ends_at):
     program, process = tables
