@@ -78,6 +78,7 @@ def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, pool):
         holder = b"celery/w/" + held.key.split(b"/")[2]
         assert holder in holders and kv.get(holder) is not None, "the lease has lasted"
         wait_until(lambda: not kv.count("celery/u/"), "the late acknowledgement")
+        assert app.control.ping(limit=1, timeout=WAIT_S)
 
         app.tasks["crash"].delay(notes)
         worker.process.wait(WAIT_S)

@@ -240,6 +240,8 @@ class Receiver:
             try:
                 self._valid_until = sent_at + await self.kv.lease_keep_alive_once(self.lease_id)
             except LeaseNotFound:
+                if not self._pullers:
+                    return  # fanout needs no lease, and gevent's remote control would not connect again
                 raise lost_error() from None
             except RaftKVError:
                 pass  # no member has answered within the client's timeout
