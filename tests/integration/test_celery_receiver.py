@@ -104,7 +104,7 @@ def test_a_consumer_takes_and_gives_back_without_space_or_leases(make_cluster):
     with raftkv.Client(cluster.endpoints, timeout=20) as kv, kombu.Connection(f"raftkv://{cluster.endpoints}") as full:
         producer, received = full.Producer(), []
         for number in range(3):
-            producer.publish([number], routing_key="a")
+            producer.publish([number], routing_key="a", headers={"task": "a"})
         with pytest.raises(TooManyLeases):
             [kv.lease_grant(600) for _ in range(41)]
         kv._write([ALARM, 0, 77, NOSPACE, True], None)
