@@ -86,9 +86,10 @@ def test_a_broadcast_arrives_although_its_sender_declares_nothing(app):
 
 
 def test_large_messages_of_remote_control_arrive_or_say_why_not(app):
-    mailbox, random = app.control.mailbox, Random(1)
+    random = Random(1)
     revoked = [str(UUID(int=random.getrandbits(128), version=4)) for _ in range(50_000)]
     with app.connection() as connection:
+        mailbox = app.control.mailbox(connection)
 
         def reply(value):
             route = mailbox.reply_exchange.name, mailbox.oid, "ticket"
@@ -103,13 +104,13 @@ def test_results_of_rpc_expire_also_after_their_state_was_read(app):
 
     app.conf.result_expires = 500
     result = app.send_task("add")
-    app.backend.store_result(result.id, 3, "SUCCESS", request=Context(reply_to=app.thread_oid))
+    app.backend.store_result(result.id, None, "STARTED", request=Context(reply_to=app.thread_oid))
     with app.connection() as connection:
         kv, prefix = connection.transport.kv, connection.transport.prefix + f"q/{app.thread_oid}/".encode()
         for _ in range(2):
             [pair] = kv.get_prefix(prefix)
             assert 450 < kv.lease_ttl(pair.lease).ttl < 550
-            assert result.state == "SUCCESS"
+            assert result.state == "STARTED"
 
 
 @pytest.mark.long

@@ -23,12 +23,13 @@ from kombu.utils.json import JSONEncoder
 import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
+from raftkv.client.recipes.base import reserve
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery import hooks, messages
+from raftkv.integrations.celery import hooks, messages, room
 from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
 from raftkv.integrations.celery.options import check_options
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
-from raftkv.integrations.celery.result_leases import shared_lease
+from raftkv.integrations.celery.result_leases import commit, shared_lease
 
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
@@ -52,6 +53,7 @@ CONNECTION_ERRORS: Final = (
     errors.ClientClosed,
     errors.LeaseNotFound,
     errors.LockLost,
+    room.NoRoom,
 )
 
 logger = get_logger(__name__)
@@ -150,7 +152,8 @@ class Sender:
 
     async def _write(self, kv: raftkv.AsyncClient, writes: list[tuple[Write, "Future[None]"]]) -> None:
         try:
-            await kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes)).commit()
+            txn = kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes))
+            await reserve.commit(kv, txn, ends_work=all(room.is_control(write.key) for write, _ in writes))
         except BaseException as error:
             if len(writes) > 1 and isinstance(error, RaftKVError) and not error.may_have_happened:
                 for each in writes:  # perhaps only one of them is refused
@@ -286,6 +289,7 @@ class QoS(virtual.QoS):
     def ack(self, delivery_tag: str) -> None:
         super().ack(delivery_tag)
         self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         super().ack(delivery_tag)
@@ -293,6 +297,12 @@ class QoS(virtual.QoS):
             self.channel.puller.give_back(delivery_tag)
         else:
             self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
+
+    def _flush_if_polled(self) -> None:
+        """A program that polls may end at once, or look for the message that it has given back."""
+        if self.channel.is_polled:
+            self.channel.puller.flush()
 
     def restore_unacked(self) -> list[Any]:
         self._delivered.clear()
@@ -309,6 +319,7 @@ class Channel(virtual.Channel):
     supports_fanout = True
     body_encoding = None  # msgpack holds bytes
     confirm_publish = True
+    is_polled = False
     from_transport_options = (*virtual.Channel.from_transport_options, "confirm_publish")
 
     def __init__(self, connection: "Transport", **options: Any) -> None:
@@ -366,7 +377,9 @@ class Channel(virtual.Channel):
 
     def _put_expiring(self, write: Write, expires_s: float) -> None:
         kv = self.connection.kv
-        shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(lambda lease: kv.put(*write[:2], lease=lease))
+        shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(
+            lambda lease: commit(kv, [], Put(*write[:2], lease=lease))
+        )
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         held = self.puller.held.get(delivery_tag) if requeue and "celery.backends.rpc" in sys.modules else None
@@ -429,15 +442,16 @@ class Channel(virtual.Channel):
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
+            if queue not in self._exchanges:
+                page = self.connection.kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
+                self.connection.bound_at[queue] = page.revision
             self._exchanges[queue] = exchange
-            page = self.connection.kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
-            self.connection.bound_at[queue] = page.revision
             return
         kv, key = self.connection.kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
         if queue in self._transient:
-            kv.put(key, b"", lease=self.connection.receiver.lease_id)
+            self.connection.put_with_lease(key)
         elif kv.get(key) is None:
-            kv.put(key, b"")
+            room.put(kv, key)
         self.connection.tables.pop(exchange, None)
 
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
@@ -491,12 +505,21 @@ class Channel(virtual.Channel):
             except errors.WatchCompacted:
                 receiver.subscribe(queue, self._exchanges[queue])
         else:
+            if not no_ack:
+                self.connection.receiver.keep_while_blocked()
             self.puller.consume(queue, no_ack)
+        if "celery.worker" in sys.modules:  # kombu is also used without Celery
+            from raftkv.integrations.celery import starts
+
+            starts.install()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
-        if queue is not None and queue not in self._exchanges and "puller" in self.__dict__:
+        if queue in self._exchanges and "receiver" in self.connection.__dict__:
+            if not self.connection.receiver.is_inherited:
+                self.connection.receiver.unsubscribe(queue)
+        elif queue is not None and "puller" in self.__dict__:
             self.puller.cancel(queue)
             self.connection.refuse(queue)
 
@@ -507,9 +530,13 @@ class Channel(virtual.Channel):
         return unpack(delivery)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+        self.is_polled = True
         message = super().basic_get(queue, no_ack, **options)
-        if no_ack and message is not None:
+        if message is not None and no_ack:
             self.puller.ack(message.delivery_tag)
+            self.puller.flush()
+        elif message is not None and queue not in self._transient:  # senders poll such queues for their results
+            self.connection.receiver.keep_while_blocked()
         return message
 
 
@@ -569,13 +596,30 @@ class Transport(virtual.Transport):
         ttl_s = self.client.transport_options.get("lease_ttl", LEASE_TTL_S)
         return Receiver(self.kv, self.prefix, ttl_s, self.inbox.put)
 
+    def put_with_lease(self, key: bytes) -> None:
+        """A key that ends with this connection. One that has lost its lease while it was idle gets a new one."""
+        try:
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+        except LeaseNotFound:
+            if self._callbacks or self.receiver.holds_messages:
+                raise
+            self.receiver.close()
+            del self.receiver
+            for channel in self.channels:
+                channel.__dict__.pop("puller", None)
+            self.inbox.take_all()  # the news that the lease has ended
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+
     def send(self, write: Write, confirmed: bool) -> None:
         """Publish a message. Raises OperationalError if it may be published: kombu tries again after other errors."""
         if not confirmed:
             sender_of(self.kv).send(write)
             return
         try:
-            self.kv.put(write.key, write.value, lease=write.lease_id)
+            if room.is_control(write.key):
+                room.put(self.kv, write.key, write.value, write.lease_id)
+            else:
+                self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:
             pass  # the queue has ended with its consumer
         except RaftKVError as error:
@@ -616,6 +660,8 @@ class Transport(virtual.Transport):
     def _deliver_item(self, item: Delivery | BaseException) -> None:
         if isinstance(item, BaseException):
             raise item
+        if item.puller is not None:
+            item.puller.on_seen(item.tag)
         callback = self._callbacks.get(item.queue)
         if callback is not None:
             callback(unpack(item))
