@@ -14,6 +14,7 @@ from typing import Any, Callable, Final, Mapping, NamedTuple, ParamSpec, TypeVar
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import OutageLog
+from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import AnswerDropped, NoSpace, RaftKVError, TooManyLeases
 
 SHUTDOWN_S: Final = 30.0
@@ -87,10 +88,11 @@ class Patience(NamedTuple):
                     raise
                 waited_s, pause_s = clock.monotonic() - begun, PAUSE_S
                 if is_stopping() and waited_s >= SHUTDOWN_S:
+                    warn("the worker shuts down, and could not %s: %s", what, error)
                     if is_in_task():
                         from celery.exceptions import Reject
 
-                        raise Reject(f"the worker shuts down, and could not {what}: {error}", requeue=True) from error
+                        raise Reject(f"could not {what}: {error}", requeue=True) from error
                     raise
                 if not isinstance(error, (NoSpace, TooManyLeases)):  # Celery's limits are for lost connections
                     retry = next(retries)
