@@ -1,5 +1,5 @@
 """What members tell only on the routes of the console (docs/console-routes.md): names,
-and since when locks are held.
+and since when locks and Celery's messages are held.
 """
 
 import json

@@ -21,6 +21,7 @@ VERBS: dict[str, tuple[str, str]] = {
     "job": ("job", "submit jobs, run them on workers, and track their state"),
     "usage": ("usage", "show how much the jobs of each tenant have used"),
     "rendezvous": ("rendezvous", "list, show and close the runs of training jobs"),
+    "celery": ("celery", "show the queues of Celery, and who holds their messages"),
     "compact": ("compact", "delete history older than a revision"),
     "limits": ("limits", "show the limits of the cluster, or change them while it runs"),
     "status": ("status", "show the state of every member"),

@@ -14,7 +14,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.browser
 
-PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/usage", "#/training")
+PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/usage", "#/training", "#/celery")
 HOSTILE = ("\"><img src=x onerror='alert(1)'>", "javascript:alert(1)", "<svg onload='alert(1)'>", "${alert(1)}")
 TTL_S = 60.0
 

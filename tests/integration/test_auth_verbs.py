@@ -80,6 +80,8 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "rendezvous list": (USER, ""),
     "rendezvous show": (THE_ROLE_ROOT, "run"),
     "rendezvous close": (THE_ROLE_ROOT, "run"),
+    "celery queues": (KEYS, "--prefix a/celery"),
+    "celery show": (KEYS, "emails --prefix a/celery"),
     "status": (USER, ""),
     "doctor": (USER, ""),
     "health": (NOTHING, ""),

@@ -55,6 +55,7 @@ ROUTES = {
     ("job", "ID"): ("queues/{}/jobs", ""),
     ("pool", "NAME"): ("pools", ""),
     ("rendezvous", "RUN"): ("runs", ""),
+    ("celery", "QUEUE"): ("celery", ""),
 }
 """Where members list the names that an argument or option can be, and of which kind they are."""
 

@@ -11,7 +11,7 @@ from aiohttp import web
 from raftkv.errors import InvalidRequest, NoQuorum, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
-from raftkv.server.console import cluster, events, job_usage, jobs, keys, locks, pools, runs, workers
+from raftkv.server.console import celery, cluster, events, job_usage, jobs, keys, locks, pools, runs, workers
 from raftkv.server.console.call import Json, RouteCall
 from raftkv.server.console.files import file_response
 from raftkv.server.console.responses import (
@@ -58,6 +58,8 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "pools/*": {"GET": pools.show},
     "runs": {"GET": runs.list_},
     "runs/*": {"GET": runs.show},
+    "celery": {"GET": celery.list_},
+    "celery/*": {"GET": celery.show},
 }
 
 

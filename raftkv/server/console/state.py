@@ -7,6 +7,7 @@ from typing import Any, Callable, Coroutine, Final, Hashable, Protocol, TypeVar
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
 from raftkv.server.console.catalog import Catalog
+from raftkv.server.console.celery_prefixes import CeleryPrefixes
 
 SLOW_MAX: Final = 50  # so many reads go on when nobody waits for them any more
 
@@ -28,6 +29,7 @@ class ConsoleState:
         self.api = api
         self.reports = reports
         self.catalog = Catalog(api)
+        self.celery_prefixes = CeleryPrefixes(api)
         self.streams: Counter[str | None] = Counter()  # the open event streams by user (events.py)
         # The console's own watches are left out where it shows how many clients watch a key.
         self.page_watches: set[PageWatches] = set()

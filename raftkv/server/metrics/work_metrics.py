@@ -1,14 +1,15 @@
-"""The gauges of job queues and pools. Only the leader has them, so that each appears once in a cluster.
+"""The gauges of job queues, Celery's queues and pools. Only the leader has them, so that each appears once.
 
 Queues are keys, and a scrape cannot wait for reads. So it shows the last figures, and starts the next reading.
 """
 
 import asyncio
 import logging
+import threading
 import time
 from collections import Counter
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Callable, Final, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Final, Generic, Sequence, TypeVar
 
 from raftkv.common.printable import printable
 from raftkv.errors import RaftKVError
@@ -18,11 +19,13 @@ from raftkv.server.store.pools.line import Line
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
+    from raftkv.client.recipes.celery_queues import CeleryQueue
     from raftkv.client.recipes.jobs.gauges import QueueFigures
 
 log = logging.getLogger("raftkv.daemon.metrics")
 
 QUEUES_MAX: Final = 50
+CELERY_QUEUES_MAX: Final = 200
 POOLS_MAX: Final = 20
 RESOURCES_MAX: Final = 8
 TENANTS_MAX: Final = 10
@@ -32,66 +35,143 @@ NO_TENANT: Final = "(none)"
 REUSE_FIGURES: Final = 1.0, 20
 REUSE_NAMES: Final = 10.0, 100
 
+T = TypeVar("T")
 
-class QueueGauges:
-    """The figures of the queues, as one member has last read them."""
+_importing: Final = threading.Lock()
 
-    def __init__(self, api: LocalApi, is_leading: Callable[[], bool]) -> None:
+
+class _Reading(Generic[T]):
+    """The figures of one kind of queues, as this member has last read them. `module` has the code that reads them."""
+
+    module: str
+
+    def __init__(self, api: LocalApi) -> None:
+        self.figures: Sequence[T] = ()
+        self.read_at_s = 0.0
         self._api = api
-        self.is_leading = is_leading
-        self._figures: Sequence[QueueFigures] = ()
-        self._read_at_s = 0.0
         self._prefixes: Sequence[bytes] = ()
         self._searched_revision = 0
         self._next_read = self._next_search = 0.0
         self._task: asyncio.Task[None] | None = None
 
     def stop(self) -> None:
-        """This member does not lead any more, or ends."""
-        self._figures = ()
+        self.figures = ()
         if self._task is not None:
             self._task.cancel()
 
-    def add_to(self, scrape: Scrape, *, shows_names: bool) -> None:
-        """Add the last figures, and start the next reading if it is due."""
+    def start_if_due(self) -> None:
         loop = asyncio.get_running_loop()
-        if not self.is_leading():
-            self.stop()
-        elif (self._task is None or self._task.done()) and loop.time() >= self._next_read:
+        if (self._task is None or self._task.done()) and loop.time() >= self._next_read:
             self._task = loop.create_task(self._read())
-        names = _labels([queue.name.decode(errors="backslashreplace") for queue in self._figures], shows_names)
-        queues = list(zip(names, self._figures, strict=True))
-        jobs = {(name, state): count for name, queue in queues for state, count in queue.jobs.items()}
-        scrape.gauge("raftkv_queue_jobs", "On the leader: jobs by queue and state", jobs, "queue", "state")
-        workers = {(name,): queue.workers for name, queue in queues}
-        scrape.gauge("raftkv_queue_workers", "On the leader: workers of a queue", workers, "queue")
-        ages = {
-            (name,): 0.0 if queue.queued_since_s is None else max(self._read_at_s - queue.queued_since_s, 0.0)
-            for name, queue in queues
-        }
-        text = "On the leader: how long the oldest queued job has waited; 0 if none is queued"
-        scrape.gauge("raftkv_queue_oldest_queued_seconds", text, ages, "queue")
+
+    async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
+        raise NotImplementedError
+
+    async def _busiest(self, code: Any, kv: Any) -> Sequence[T]:
+        raise NotImplementedError
 
     async def _read(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            # These imports take too long for the event loop.
-            gauges: Any = await asyncio.to_thread(import_module, "raftkv.client.recipes.jobs.gauges")
-            client: Any = await asyncio.to_thread(import_module, "raftkv.server.member_client")
+            # These imports take too long for the event loop. Two threads that import the same packages can deadlock,
+            # so they take turns.
+            code, client = await asyncio.to_thread(_import, self.module, "raftkv.server.member_client")
             kv = client.MemberClient(self._api, MEMBER, reads_here=True)
             began, revision = loop.time(), self._api.view.revision
             if began >= self._next_search and revision != self._searched_revision:
                 try:
-                    self._prefixes, self._searched_revision = await gauges.find_queues(kv), revision
+                    self._prefixes, self._searched_revision = await self._find(code, kv), revision
                 finally:
                     self._next_search = _next_time(began, loop.time(), *REUSE_NAMES)
             began = loop.time()
-            self._figures, self._read_at_s = await gauges.busiest(kv, self._prefixes, QUEUES_MAX), time.time()
+            self.figures, self.read_at_s = await self._busiest(code, kv), time.time()
             self._next_read = _next_time(began, loop.time(), *REUSE_FIGURES)
         except Exception as error:
-            self._figures = ()  # a gap is better than figures that stand still
+            self.figures = ()  # a gap is better than figures that stand still
             level = logging.DEBUG if isinstance(error, RaftKVError) else logging.ERROR
-            log.log(level, "cannot read the figures of job queues", exc_info=True)
+            log.log(level, "cannot read the figures of queues", exc_info=True)
+
+
+class _JobReading(_Reading["QueueFigures"]):
+    module = "raftkv.client.recipes.jobs.gauges"
+
+    async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
+        return list(await code.find_queues(kv))
+
+    async def _busiest(self, code: Any, kv: Any) -> Sequence["QueueFigures"]:
+        return list(await code.busiest(kv, self._prefixes, QUEUES_MAX))
+
+
+class _CeleryReading(_Reading["CeleryQueue"]):
+    module = "raftkv.client.recipes.celery_queues"
+
+    async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
+        # An idle prefix may have only bindings left, which do not prove that it is Celery's. Its queues must report 0.
+        return list({*await code.find_celery_prefixes(kv), *(queue.prefix for queue in self.figures)})
+
+    async def _busiest(self, code: Any, kv: Any) -> Sequence["CeleryQueue"]:
+        return list(await code.busiest_queues(kv, self._prefixes, CELERY_QUEUES_MAX))
+
+
+class QueueGauges:
+    """The gauges of job queues and of Celery's queues."""
+
+    def __init__(self, api: LocalApi, is_leading: Callable[[], bool]) -> None:
+        self.is_leading = is_leading
+        self._jobs = _JobReading(api)
+        self._celery = _CeleryReading(api)
+
+    def stop(self) -> None:
+        """This member does not lead any more, or ends."""
+        self._jobs.stop()
+        self._celery.stop()
+
+    def add_to(self, scrape: Scrape, *, shows_names: bool) -> None:
+        """Add the last figures, and start the next readings if they are due."""
+        if self.is_leading():
+            self._jobs.start_if_due()
+            self._celery.start_if_due()
+        else:
+            self.stop()
+        _add_jobs(scrape, self._jobs.figures, self._jobs.read_at_s, shows_names)
+        _add_celery(scrape, self._celery.figures, self._celery.read_at_s, shows_names)
+
+
+def _add_jobs(scrape: Scrape, figures: Sequence["QueueFigures"], read_at_s: float, shows_names: bool) -> None:
+    names = _labels([queue.name.decode(errors="backslashreplace") for queue in figures], shows_names)
+    queues = list(zip(names, figures, strict=True))
+    jobs = {(name, state): count for name, queue in queues for state, count in queue.jobs.items()}
+    scrape.gauge("raftkv_queue_jobs", "On the leader: jobs by queue and state", jobs, "queue", "state")
+    workers = {(name,): queue.workers for name, queue in queues}
+    scrape.gauge("raftkv_queue_workers", "On the leader: workers of a queue", workers, "queue")
+    ages = {
+        (name,): 0.0 if queue.queued_since_s is None else max(read_at_s - queue.queued_since_s, 0.0)
+        for name, queue in queues
+    }
+    text = "On the leader: how long the oldest queued job has waited; 0 if none is queued"
+    scrape.gauge("raftkv_queue_oldest_queued_seconds", text, ages, "queue")
+
+
+def _add_celery(scrape: Scrape, figures: Sequence["CeleryQueue"], read_at_s: float, shows_names: bool) -> None:
+    prefixes = sorted({queue.prefix for queue in figures})
+    texts = [prefix[:-1].decode(errors="backslashreplace") for prefix in prefixes]
+    labels = dict(zip(prefixes, _labels(texts, shows_names), strict=True))
+    names = _labels([queue.name for queue in figures], shows_names)
+    messages: dict[tuple[str, ...], int] = {}
+    ages: dict[tuple[str, ...], float] = {}
+    for name, queue in zip(names, figures, strict=True):
+        prefix = labels[queue.prefix]
+        messages[prefix, name, "waiting"], messages[prefix, name, "held"] = queue.waiting, queue.held
+        ages[prefix, name] = queue.oldest_age_s(read_at_s)
+    text = "On the leader: waiting and held messages of a Celery queue"
+    scrape.gauge("raftkv_celery_messages", text, messages, "prefix", "queue", "state")
+    text = "On the leader: the age of the oldest waiting message of a Celery queue; 0 if none waits"
+    scrape.gauge("raftkv_celery_oldest_waiting_seconds", text, ages, "prefix", "queue")
+
+
+def _import(*names: str) -> list[Any]:
+    with _importing:
+        return [import_module(name) for name in names]
 
 
 def _next_time(began: float, now: float, seconds: float, durations: int) -> float:

@@ -4,6 +4,7 @@ import { html, render, useEffect, useErrorBoundary } from "./vendor/htm-preact.j
 import { change, loadSession, refresh, request, share, shared, useShared } from "./api.js";
 import { Ago, Icon, Message } from "./parts.js";
 import { link, useView } from "./router.js";
+import { Celery } from "./pages/celery.js";
 import { Cluster } from "./pages/cluster.js";
 import { Keys } from "./pages/keys.js";
 import { Locks } from "./pages/locks.js";
@@ -29,6 +30,7 @@ const PAGES = {
   pools: ["Pools", "pools", Pools],
   usage: ["Usage", "usage", Tenants],
   training: ["Training", "training", Training],
+  celery: ["Celery", "celery", Celery],
 };
 
 function Console() {
