@@ -15,7 +15,7 @@ from raftkv_cli.settings import Settings
 TIMEOUT_SECONDS = 1.0
 
 
-def answers(settings: Settings, route: str) -> Iterator[Any]:
+def answers(settings: Settings, route: str, timeout_s: float = TIMEOUT_SECONDS) -> Iterator[Any]:
     """What the first members answer to GET /api/v1/`route`; nothing from those that do not answer at once."""
     if is_etcd(settings) or (settings.user is not None and settings.password is None):
         return  # the password was asked for, and is not asked for again
@@ -23,7 +23,7 @@ def answers(settings: Settings, route: str) -> Iterator[Any]:
     login = f"{settings.user}:{settings.password}".encode()
     credentials = None if settings.user is None else b64encode(login).decode()
     for endpoint in settings.endpoints[:3]:
-        reply = probe(endpoint, f"/api/v1/{route}", TIMEOUT_SECONDS, tls, credentials)
+        reply = probe(endpoint, f"/api/v1/{route}", timeout_s, tls, credentials)
         if reply.ok:
             try:
                 yield json.loads(reply.text)

@@ -21,6 +21,7 @@ from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, integer_
 
 MESSAGES = 100
 MESSAGES_MAX = 1_000
+TIMES_TIMEOUT_S = 5.0  # a member loads its console at the first request
 
 
 def prefixes(call: Call) -> list[bytes]:
@@ -70,6 +71,8 @@ def show(call: Call) -> None:
         for one in messages
     ]
     write_table(("holder", "since", "task", "id", "eta"), [[cell or "" for cell in row] for row in cells], ("eta",))
+    if messages and not times:
+        write_line("since is empty because no member's console has answered")
     if queue.held > len(messages):
         write_line(f"and {queue.held - len(messages)} more")
 
@@ -78,7 +81,7 @@ def taken_times(call: Call, details: QueueDetails) -> dict[int, float | None]:
     """The Unix times of the revisions at which the messages were taken. Only members know them."""
     name = to_id(details.queue.prefix + b"\0" + details.queue.name.encode())
     route = f"celery/{name}?limit={len(details.messages)}"
-    for found in answers(call.settings, route) if details.messages else ():
+    for found in answers(call.settings, route, TIMES_TIMEOUT_S) if details.messages else ():
         try:
             return {row["revision"]: row["since"] for row in found["messages"]}
         except (LookupError, TypeError):
