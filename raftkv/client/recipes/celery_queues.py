@@ -35,6 +35,7 @@ _ID_BYTES: Final = 25
 _WAITING: Final = re.compile(rb"%s/%s" % (_NAME, _ID))
 _HELD: Final = re.compile(rb"%s/%s/%s" % (_LEASE, _NAME, _ID))
 _BINDING: Final = re.compile(rb"[^/]*/(%s)/[^/]*" % _NAME)
+_DECLARED: Final = re.compile(rb"(%s)" % _NAME)
 _HOLDER: Final = re.compile(rb"[^ ]*:\d+")
 # Keys whose values can show that the prefix is Celery's. Of bindings only those that Celery makes by default count,
 # because a binding has an empty value.
@@ -142,7 +143,7 @@ async def _is_evidence(kv: ClientOperations, match: re.Match[bytes]) -> bool:
 
 
 async def read_queues(kv: ClientOperations, prefix: bytes) -> list[CeleryQueue]:
-    """The queues below a prefix that have a message or a lasting binding, by name. Raises PermissionDenied."""
+    """The queues below a prefix that have a message or are declared to last, by name. Raises PermissionDenied."""
     held = Counter[bytes]()
     async for folder in _folders(kv, prefix + b"u/", _HELD):
         held[folder.start.split(b"/")[-2]] += folder.size
@@ -150,7 +151,7 @@ async def read_queues(kv: ClientOperations, prefix: bytes) -> list[CeleryQueue]:
         folder.start.split(b"/")[-2]: (folder.size, await _oldest_sent_s(kv, folder))
         async for folder in _folders(kv, prefix + b"q/", _WAITING)
     }
-    lasting, temporary = await _bound(kv, prefix)
+    lasting, temporary = await _declared(kv, prefix)
     queues = []
     for part in {*held, *waiting, *lasting}:
         size, sent_s = waiting.get(part, (0, None))
@@ -220,16 +221,18 @@ async def _oldest_sent_s(kv: ClientOperations, folder: _Folder) -> float | None:
     return min(map(_sent_s, firsts), default=None) if folder.size else None
 
 
-async def _bound(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], set[bytes]]:
-    """The queues that have a binding without a lease, and those that have one with a lease."""
-    table, lasting, temporary = prefix + b"b/", set[bytes](), set[bytes]()
-    start = table
-    while start:
-        (found,) = await read(kv, page(table, start=start, limit=PAGE_KEYS))
-        for entry in found.kvs:
-            if not entry.value and (match := _BINDING.fullmatch(entry.key, len(table))):
-                (temporary if entry.lease else lasting).add(match[1])
-        start = after(found.kvs[-1]) if found.more else b""
+async def _declared(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], set[bytes]]:
+    """The queues that are declared or bound without a lease, and those that are bound with one."""
+    lasting, temporary = set[bytes](), set[bytes]()
+    # Clients up to version 0.3.2 write only bindings.
+    for table, shape in ((prefix + b"d/", _DECLARED), (prefix + b"b/", _BINDING)):
+        start = table
+        while start:
+            (found,) = await read(kv, page(table, start=start, limit=PAGE_KEYS))
+            for entry in found.kvs:
+                if not entry.value and (match := shape.fullmatch(entry.key, len(table))):
+                    (temporary if entry.lease else lasting).add(match[1])
+            start = after(found.kvs[-1]) if found.more else b""
     return lasting, temporary
 
 

@@ -35,12 +35,18 @@ async def test_the_figures_do_not_depend_on_where_pages_end(kv, monkeypatch, pag
     keys = [f"p/q/a/{message_id(50 + n, 0)}" for n in range(4)] + [f"p/q/a/{message_id(7)}", "p/q/a/notes", "p/q/0"]
     keys += [f"p/q/a%2Fb/{message_id(9)}", f"p/u/1/a/{message_id(1)}", f"p/u/1/c/{message_id(2)}", "p/u/zz"]
     await put_all(kv, keys + [f"p/u/2/a/{message_id(n)}" for n in range(3)], message())
-    await kv.put("p/b/x/empty/x", "")
+    await put_all(kv, ["p/b/x/empty/x", "p/d/empty", "p/d/unbound"], "")
     await kv.put("p/b/x/reply/x", "", lease=await kv.lease_grant(60))
     found = [queue[1:5] for queue in await read_queues(kv, b"p/")]
-    assert found == [("a", 5, 4, 7), ("a/b", 1, 0, 9), ("c", 0, 1, None), ("empty", 0, 0, None)]
+    assert found == [
+        ("a", 5, 4, 7),
+        ("a/b", 1, 0, 9),
+        ("c", 0, 1, None),
+        ("empty", 0, 0, None),
+        ("unbound", 0, 0, None),
+    ]
     await kv.put(f"p/q/reply/{message_id(1)}", message())
-    assert [queue.name for queue in await busiest_queues(kv, [b"p/"], 9)] == ["a", "a/b", "c", "empty"]
+    assert [queue.name for queue in await busiest_queues(kv, [b"p/"], 9)] == ["a", "a/b", "c", "empty", "unbound"]
     assert [queue.name for queue in await busiest_queues(kv, [b"p/"], 1)] == ["a"]
 
 
