@@ -51,7 +51,7 @@ class SharedLease:
         self._kv = kv
         self._key = key
         self._ttl_s = ttl_s
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler can store a state, as that of a cold shutdown does
         self._id = self._places = self._refused_id = 0
         self._places_wanted = 1
         self._used_until = 0.0
@@ -79,7 +79,7 @@ class SharedLease:
 
     def _take_places(self) -> None:
         """Takes none if another process was faster."""
-        current = self._kv.get_kv(self._key)
+        current = next(iter(self._kv.range(self._key).kvs), None)
         unchanged = ModRevision(self._key) == (0 if current is None else current.mod_revision)
         asked_at = monotonic()
         usable_s = self._usable_s(current)

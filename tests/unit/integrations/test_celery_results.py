@@ -158,6 +158,19 @@ def test_a_process_that_loses_the_race_for_a_new_lease_leaves_none(cluster, monk
     assert len(app.backend.kv.leases()) == 1
 
 
+def test_a_signal_handler_can_store_a_state_while_a_lease_is_taken(cluster, monkeypatch):
+    app, commit = new_app(), result_leases.commit
+
+    def interrupted(*arguments):
+        monkeypatch.setattr(result_leases, "commit", commit)
+        app.backend.store_result("inner", 2, "SUCCESS")
+        return commit(*arguments)
+
+    monkeypatch.setattr(result_leases, "commit", interrupted)
+    app.backend.store_result("outer", 1, "SUCCESS")
+    assert [app.AsyncResult(name).result for name in ("outer", "inner")] == [1, 2]
+
+
 def test_a_revoked_lease_is_replaced(cluster):
     app = new_app()
     for number in range(4):
