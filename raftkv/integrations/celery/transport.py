@@ -2,6 +2,7 @@
 
 import atexit
 import socket
+import sys
 import threading
 from collections import deque
 from concurrent.futures import Future
@@ -11,20 +12,24 @@ from os import urandom
 from queue import Empty, SimpleQueue
 from time import monotonic, time_ns
 from typing import Any, Callable, Final, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import msgpack
-from kombu.exceptions import BatchPublishError, OperationalError
+from kombu.exceptions import BatchPublishError, ChannelError, OperationalError
 from kombu.log import get_logger
 from kombu.transport import virtual
-from kombu.utils.json import JSONEncoder, object_hook
+from kombu.utils.json import JSONEncoder
 
 import raftkv
 from raftkv import Put, errors
 from raftkv.client.process import fork
+from raftkv.client.recipes.base import reserve
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.integrations.celery.address import LEASE_TTL_S, find, without_password
+from raftkv.integrations.celery import callbacks, hooks, messages, patience, room
+from raftkv.integrations.celery.address import LEASE_TTL_S, find_broker, parse, without_password
+from raftkv.integrations.celery.options import check_options
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part
+from raftkv.integrations.celery.result_leases import commit, put_or_reserve, shared_lease
 
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
@@ -48,6 +53,7 @@ CONNECTION_ERRORS: Final = (
     errors.ClientClosed,
     errors.LeaseNotFound,
     errors.LockLost,
+    room.NoRoom,
 )
 
 logger = get_logger(__name__)
@@ -55,20 +61,37 @@ _default = JSONEncoder().default
 
 
 def _pack(message: dict[str, Any]) -> bytes:
-    packed: bytes = msgpack.packb(message, default=_default)
+    try:
+        packed: bytes = msgpack.packb(message, default=_default)
+    except (UnicodeEncodeError, OverflowError, TypeError):
+        packed = msgpack.packb(messages.packable(message), default=_default)
     return FRESH + packed
 
 
 def unpack(delivery: Delivery) -> dict[str, Any]:
     """The message as kombu knows it."""
     again = delivery.value.startswith(DELIVERED_AGAIN)
-    message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=object_hook, strict_map_key=False)
+    message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=messages.restored, strict_map_key=False)
     message["properties"]["delivery_tag"] = delivery.tag  # a message in two queues would have one tag otherwise
     if again:
         message["properties"]["delivery_info"]["redelivered"] = True
-    if delivery.token is not None:
+    if delivery.token is not None and messages.is_task(message):
         message["headers"]["raftkv_token"] = delivery.token
     return message
+
+
+def _is_transient(message: dict[str, Any]) -> bool:
+    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
+
+
+def _rpc_expires_s(queue: str, message: dict[str, Any]) -> float | None:
+    """`result_expires`, if the message is a result of the backend rpc://. Nobody may ever read it."""
+    if "celery.backends.rpc" not in sys.modules or not messages.is_rpc_result(queue, message):
+        return None
+    from celery import current_app
+    from celery.backends.rpc import RPCBackend
+
+    return current_app.backend.expires if isinstance(current_app.backend, RPCBackend) else None
 
 
 class Write(NamedTuple):
@@ -129,7 +152,8 @@ class Sender:
 
     async def _write(self, kv: raftkv.AsyncClient, writes: list[tuple[Write, "Future[None]"]]) -> None:
         try:
-            await kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes)).commit()
+            txn = kv.txn().then(*(Put(*write[:2], lease=write.lease_id) for write, _ in writes))
+            await reserve.commit(kv, txn, ends_work=all(room.is_control(write.key) for write, _ in writes))
         except BaseException as error:
             if len(writes) > 1 and isinstance(error, RaftKVError) and not error.may_have_happened:
                 for each in writes:  # perhaps only one of them is refused
@@ -188,7 +212,14 @@ class PublishBatch:
         """Raises BatchPublishError if a message may not have been published."""
         writes, self._writes = self._writes, []
         sender = sender_of(self.channel.connection.kv)
-        failed = [future.exception() for future in [sender.send(write) for write in writes] if future.exception()]
+        sent = [(write, sender.send(write)) for write in writes]
+        failed = []
+        for write, future in sent:
+            error = future.exception()
+            if error is not None and patience.is_in_task() and patience.can_repeat(error):
+                self.channel.connection.send(write, confirmed=True)
+            elif error is not None:
+                failed.append(error)
         if failed:
             raise BatchPublishError(f"{len(failed)} of {len(writes)} messages may not be published") from failed[0]
 
@@ -265,6 +296,7 @@ class QoS(virtual.QoS):
     def ack(self, delivery_tag: str) -> None:
         super().ack(delivery_tag)
         self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         super().ack(delivery_tag)
@@ -272,6 +304,12 @@ class QoS(virtual.QoS):
             self.channel.puller.give_back(delivery_tag)
         else:
             self.channel.puller.ack(delivery_tag)
+        self._flush_if_polled()
+
+    def _flush_if_polled(self) -> None:
+        """A program that polls may end at once, or look for the message that it has given back."""
+        if self.channel.is_polled:
+            self.channel.puller.flush()
 
     def restore_unacked(self) -> list[Any]:
         self._delivered.clear()
@@ -284,16 +322,17 @@ class Channel(virtual.Channel):
     """See virtual.Channel."""
 
     QoS = QoS
+    Message = callbacks.Message
     connection: "Transport"
     supports_fanout = True
     body_encoding = None  # msgpack holds bytes
     confirm_publish = True
+    is_polled = False
     from_transport_options = (*virtual.Channel.from_transport_options, "confirm_publish")
 
     def __init__(self, connection: "Transport", **options: Any) -> None:
         super().__init__(connection, **options)
-        self._exchanges: dict[str, str] = {}
-        """Of the queues that are bound to a fanout exchange."""
+        self._exchanges = connection.fanout_exchanges
         self._transient: set[str] = set()
         """Queues that end with this connection."""
 
@@ -306,6 +345,25 @@ class Channel(virtual.Channel):
 
     # Publishing.
 
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> Any:
+        if exchange and exchange.endswith(".pidbox") and len(message["body"]) > BYTES_MAX:
+            messages.compress(message)
+            try:
+                return super().basic_publish(message, exchange, routing_key, **options)
+            except (errors.ValueTooLarge, errors.RequestTooLarge) as error:
+                if not exchange.startswith("reply."):
+                    raise
+                message["body"] = self.decode_body(message["body"], self.body_encoding)
+                messages.replace_reply(message, error)  # without a reply, the worker would seem to be gone
+        elif exchange and exchange not in self.state.exchanges and not self._has_bindings(exchange):
+            # Celery does not declare the exchange of a Broadcast, and only fanout exchanges store no bindings.
+            self._inplace_augment_message(message, exchange, routing_key)
+            self._put_fanout(exchange, message, routing_key)
+            if self.deadletter_queue is None:
+                return None
+            message["body"] = self.decode_body(message["body"], self.body_encoding)
+        return super().basic_publish(message, exchange, routing_key, **options)
+
     def _put(
         self, queue: str, message: dict[str, Any], _publish_batch: PublishBatch | None = None, **options: Any
     ) -> None:
@@ -315,13 +373,35 @@ class Channel(virtual.Channel):
             urandom(4).hex().encode(),
         )
         lease_id = self.connection.leases.get(queue, 0)
+        if callbacks.is_callback(message):
+            callbacks.publish(self.connection, queue, self._prefix(b"q", queue) + order, lease_id, message, _pack)
+            return
         write = Write(self._prefix(b"q", queue) + order, _pack(message), lease_id)
-        if _publish_batch is not None:
+        if expires_s := _rpc_expires_s(queue, message):
+            self._put_expiring(write, expires_s)
+        elif _publish_batch is not None:
             _publish_batch.add(write)
+        elif self.confirm_publish and len(write.value) > BYTES_MAX and _is_transient(message):
+            sender_of(self.connection.kv).send(write).result()  # it may be too large, and the caller has to know
         else:
-            self.connection.send(
-                write, self.confirm_publish and message["properties"].get("delivery_mode") != TRANSIENT
-            )
+            self.connection.send(write, self.confirm_publish and not _is_transient(message))
+
+    def _put_expiring(self, write: Write, expires_s: float) -> None:
+        kv = self.connection.kv
+        shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(
+            lambda lease: commit(kv, [], Put(*write[:2], lease=lease))
+        )
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        held = self.puller.held.get(delivery_tag) if requeue and "celery.backends.rpc" in sys.modules else None
+        if held is not None:
+            # rpc:// gives a result back whenever its state is read. A message that moves back has no lease.
+            _, name, order = held.key.rsplit(b"/", 2)
+            queue = unquote(name.decode())
+            if expires_s := _rpc_expires_s(queue, unpack(Delivery(queue, held.value, delivery_tag))):
+                self._put_expiring(Write(self._prefix(b"q", queue) + order, held.value, 0), expires_s)
+                requeue = False
+        super().basic_reject(delivery_tag, requeue)
 
     def _put_fanout(self, exchange: str, message: dict[str, Any], routing_key: str, **options: Any) -> None:
         self.connection.send(Write(self._prefix(b"f", exchange)[:-1], _pack(message), 0), self.confirm_publish)
@@ -335,21 +415,59 @@ class Channel(virtual.Channel):
     def _prefix(self, kind: bytes, *names: str) -> bytes:
         return self.connection.prefix + b"/".join([kind, *map(part, names), b""])
 
+    @patience.for_messages
     def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **options: Any) -> None:
         if auto_delete or exclusive:
             self._transient.add(queue)
+        elif queue not in self.connection.queues:
+            kv, key = self.connection.kv, self._prefix(b"d", queue)[:-1]
+            if kv.get(key) is None:
+                with suppress(errors.NoSpace):  # workers have to start, to empty the queues
+                    kv.put(key, b"")
+        self.connection.queues.add(queue)
 
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        if passive and queue and self._has_queue(queue):
+            return virtual.base.queue_declare_ok_t(queue, self._size(queue), 0)  # kombu would declare it
+        if passive:
+            raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
+        return super().queue_declare(queue, **options)
+
+    def _has_queue(self, queue: str, **options: Any) -> bool:
+        kv, bindings = self.connection.kv, self._prefix(b"b")
+        if queue in self._transient or kv.get(self._prefix(b"d", queue)[:-1]) is not None or self._size(queue):
+            return True
+        # Queues of other connections that end with their consumer, and those of workers up to 0.3.2, have only these.
+        return any(pair.key[len(bindings) :].split(b"/")[1:2] == [part(queue)] for pair in kv.get_prefix(bindings))
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
+        if if_empty and self._size(queue):
+            return
+        is_bound = any(self.state.queue_bindings(queue))
+        super().queue_delete(queue, if_unused, **options)
+        if not is_bound:  # kombu deletes messages only with a binding
+            self._purge(queue)
+        if queue not in self._transient:
+            self.connection.kv.delete(self._prefix(b"d", queue)[:-1])
+        self._transient.discard(queue)
+        self.connection.queues.discard(queue)
+
+    @patience.for_messages
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
+            if queue not in self._exchanges:
+                page = self.connection.kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
+                self.connection.bound_at[queue] = page.revision
             self._exchanges[queue] = exchange
             return
         kv, key = self.connection.kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
         if queue in self._transient:
-            kv.put(key, b"", lease=self.connection.receiver.lease_id)
+            self.connection.put_with_lease(key)
         elif kv.get(key) is None:
-            kv.put(key, b"")
+            room.put(kv, key)
         self.connection.tables.pop(exchange, None)
 
+    @patience.for_messages
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
         """The bindings of an exchange, of all processes."""
         read_at, table = self.connection.tables.get(exchange, (0.0, []))
@@ -361,6 +479,11 @@ class Channel(virtual.Channel):
                 self.connection.leases[queue] = pair.lease
             self.connection.tables[exchange] = monotonic(), table
         return table
+
+    def _has_bindings(self, exchange: str) -> bool:
+        if not self.connection.tables.get(exchange, (0.0, []))[1]:
+            self.connection.tables.pop(exchange, None)  # the first binding may be new
+        return bool(self.get_table(exchange))
 
     def _lookup(self, exchange: str, routing_key: str, default: str | None = None) -> list[str]:
         if (
@@ -390,14 +513,27 @@ class Channel(virtual.Channel):
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **options)
         if queue in self._exchanges:
-            self.connection.receiver.subscribe(queue, self._exchanges[queue])
+            receiver, bound_at = self.connection.receiver, self.connection.bound_at.pop(queue, None)
+            try:  # the first consumer gets what was sent since the queue was bound
+                receiver.subscribe(queue, self._exchanges[queue], 0 if bound_at is None else bound_at + 1)
+            except errors.WatchCompacted:
+                receiver.subscribe(queue, self._exchanges[queue])
         else:
+            if not no_ack:
+                self.connection.receiver.keep_while_blocked()
             self.puller.consume(queue, no_ack)
+        if "celery.worker" in sys.modules:  # kombu is also used without Celery
+            from raftkv.integrations.celery import starts
+
+            starts.install()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
-        if queue is not None and queue not in self._exchanges and "puller" in self.__dict__:
+        if queue in self._exchanges and "receiver" in self.connection.__dict__:
+            if not self.connection.receiver.is_inherited:
+                self.connection.receiver.unsubscribe(queue)
+        elif queue is not None and "puller" in self.__dict__:
             self.puller.cancel(queue)
             self.connection.refuse(queue)
 
@@ -408,9 +544,13 @@ class Channel(virtual.Channel):
         return unpack(delivery)
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+        self.is_polled = True
         message = super().basic_get(queue, no_ack, **options)
-        if no_ack and message is not None:
+        if message is not None and no_ack:
             self.puller.ack(message.delivery_tag)
+            self.puller.flush()
+        elif message is not None and queue not in self._transient:  # senders poll such queues for their results
+            self.connection.receiver.keep_while_blocked()
         return message
 
 
@@ -429,7 +569,17 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        self.kv, self.prefix = find(client.hostname or "", client.transport_options)
+        hooks.adopt(client)
+        hooks.allow_mingle_and_gossip()
+        patience.watch_for_shutdown()
+        check_options("broker_transport_options", client.transport_options)
+        self.kv, self.prefix = find_broker(self._with_login(client.hostname), client.transport_options, client.ssl)
+        self.queues: set[str] = set()
+        """Those that this connection has declared."""
+        self.fanout_exchanges: dict[str, str] = {}
+        """Of the queues that are bound to one."""
+        self.bound_at: dict[str, int] = {}
+        """The revision at which such a queue was bound, until it has a consumer."""
         self.tables: dict[str, tuple[float, list[Any]]] = {}
         self.leases: dict[str, int] = {}
         """Of queues that end with their consumer: their messages do, too."""
@@ -439,10 +589,16 @@ class Transport(virtual.Transport):
         return raftkv.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        return uri if include_password else without_password(uri, mask)
+        return self._with_login(uri) if include_password else without_password(self._with_login(uri), mask)
 
+    def _with_login(self, url: str) -> str:
+        user, password = (quote(text or "", safe="") for text in (self.client.userid, self.client.password))
+        return str(parse(url)._replace(login=f"{user}:{password}" if password else user))
+
+    @patience.for_messages
     def establish_connection(self) -> Any:
-        self.kv.ping(timeout=self.client.connect_timeout or None)
+        # kombu tries other URLs only until `connect_timeout` has passed, so each one gets a share.
+        self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
         return super().establish_connection()
 
     @cached_property
@@ -456,13 +612,32 @@ class Transport(virtual.Transport):
         ttl_s = self.client.transport_options.get("lease_ttl", LEASE_TTL_S)
         return Receiver(self.kv, self.prefix, ttl_s, self.inbox.put)
 
+    def put_with_lease(self, key: bytes) -> None:
+        """A key that ends with this connection. One that has lost its lease while it was idle gets a new one."""
+        try:
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+        except LeaseNotFound:
+            if self._callbacks or self.receiver.holds_messages:
+                raise
+            self.receiver.close()
+            del self.receiver
+            for channel in self.channels:
+                channel.__dict__.pop("puller", None)
+            self.inbox.take_all()  # the news that the lease has ended
+            room.put(self.kv, key, lease_id=self.receiver.lease_id)
+
     def send(self, write: Write, confirmed: bool) -> None:
         """Publish a message. Raises OperationalError if it may be published: kombu tries again after other errors."""
         if not confirmed:
             sender_of(self.kv).send(write)
             return
         try:
-            self.kv.put(write.key, write.value, lease=write.lease_id)
+            if room.is_control(write.key):
+                room.put(self.kv, write.key, write.value, write.lease_id)
+            elif patience.is_in_task():  # the successor of a task ends its work, as its result does
+                patience.for_messages(put_or_reserve)(self.kv, *write)
+            else:
+                self.kv.put(write.key, write.value, lease=write.lease_id)
         except LeaseNotFound:
             pass  # the queue has ended with its consumer
         except RaftKVError as error:
@@ -503,6 +678,8 @@ class Transport(virtual.Transport):
     def _deliver_item(self, item: Delivery | BaseException) -> None:
         if isinstance(item, BaseException):
             raise item
+        if item.puller is not None:
+            item.puller.on_seen(item.tag)
         callback = self._callbacks.get(item.queue)
         if callback is not None:
             callback(unpack(item))
