@@ -6,23 +6,22 @@ Each is a key that expires by its lease, and a client that asks for one waits at
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Callable, Final, Iterable, Iterator, TypeVar, cast
+from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
-from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
 from kombu.utils import json
 
-import raftkv
-from raftkv import Get, KeyValue, ModRevision, Put, Range, RangeResult, exists
+from raftkv import Get, KeyValue, ModRevision, Put, RangeResult
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
-from raftkv.errors import Compacted, NoSpace, RaftKVError
+from raftkv.errors import Compacted, RaftKVError
 from raftkv.integrations.celery import patience
 from raftkv.integrations.celery.address import without_password
-from raftkv.integrations.celery.result_leases import commit, shared_lease
+from raftkv.integrations.celery.chords import Chords
+from raftkv.integrations.celery.result_leases import commit, put_or_reserve, shared_lease
 from raftkv.integrations.celery.result_options import find_backend
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
@@ -49,14 +48,13 @@ def _reading_until(deadline: Deadline) -> Iterator[None]:
         _waiting.reset(token)
 
 
-class Backend(KeyValueStoreBackend):
+class Backend(Chords):
     """`result_backend = "raftkv://..."`."""
 
     supports_autoexpire = True
     supports_failure_expires = True
     supports_native_join = True
     supports_result_compression = True
-    implements_incr = True
     persistent = True
 
     def __init__(self, app: Any, url: str | None = None, expires: Any = None, **options: Any) -> None:
@@ -64,7 +62,7 @@ class Backend(KeyValueStoreBackend):
         self.kv, prefix = find_backend(url or "", app.conf)
         self._prefix = prefix + b"r/"
         self._patience = patience.of_results(app.conf)
-        self._parts = 0  # of the chord that this thread completes
+        patience.watch_for_shutdown()
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -120,7 +118,7 @@ class Backend(KeyValueStoreBackend):
         return [pair and pair.value for pair in self._patiently("read results", read)[1]]
 
     def set(self, key: bytes, value: str | bytes) -> None:
-        self._with_lease(partial(self._put, self._prefix + key, value))
+        self._with_lease(partial(put_or_reserve, self.kv, self._prefix + key, value))
 
     def delete(self, key: bytes) -> None:
         self._patiently("delete a result", partial(self.kv.delete, self._prefix + key))
@@ -140,12 +138,6 @@ class Backend(KeyValueStoreBackend):
                     pairs.append(found.kvs[0] if found.kvs else None)
         return revision, pairs
 
-    def _put(self, key: bytes, value: str | bytes, lease_id: int) -> None:
-        try:
-            self.kv.put(key, value, lease=lease_id)
-        except NoSpace:
-            commit(self.kv, [], Put(key, value, lease=lease_id))
-
     def _expiring(self, ttl_s: float | None, write: Callable[[int], T]) -> T:
         """Call `write` with the id of a lease that lasts for at least `ttl_s` seconds, or with 0 for no limit."""
         if not ttl_s:
@@ -164,7 +156,7 @@ class Backend(KeyValueStoreBackend):
         ttl_s = self.expires
         if state == states.FAILURE and (failure_ttl := self.app.conf.get("result_failure_expires")) is not None:
             ttl_s = self.prepare_expires(failure_ttl)
-        put = self._put if state == states.SUCCESS else self._put_unless_succeeded
+        put = partial(put_or_reserve, self.kv) if state == states.SUCCESS else self._put_unless_succeeded
         store = partial(self._expiring, ttl_s, partial(put, key, value))
         # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
         if self.kv._was_reached or patience.is_in_task():
@@ -283,41 +275,6 @@ class Backend(KeyValueStoreBackend):
                 earlier = partial(self.kv.range, newest.key, revision=found[-1].mod_revision - 1)
                 found += self._read_until(deadline, earlier).kvs
         return found[::-1]
-
-    # Chords: a key for each part, so that a part which runs again counts once.
-
-    def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Celery knows it before it sends the last part."""
-        self.set(self.get_key_for_chord(group_id), str(chord_size))
-
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        if not request.group:
-            return
-        key = self.get_key_for_chord(request.group)
-        size_key, parts = self._prefix + key, self._prefix + key + b"/"
-
-        def count(lease_id: int) -> raftkv.TxnResult:
-            part = Put(parts + request.id.encode(), b"", lease=lease_id)
-            return self.kv.txn().if_(exists(size_key)).then(part, *counted).else_(part).commit()
-
-        counted = Get(size_key), Range(prefix=parts, count_only=True)
-        if not _is_complete(self._with_lease(count).responses[1:]):
-            return
-        with self.kv.lock(self._prefix + b"locks/" + key):  # the last part may run again, elsewhere
-            found = cast(list[RangeResult], self.kv.txn().then(*counted).commit().responses)
-            if _is_complete(found):
-                request.chord["chord_size"] = self._parts = found[1].count
-                super().on_chord_part_return(request, state, result, **options)  # deletes the size
-                self.kv.delete_prefix(parts)
-
-    def incr(self, key: bytes) -> int:
-        """Celery's own part asks for the count, which is known by now."""
-        return self._parts
-
-
-def _is_complete(counted: list[Any]) -> bool:
-    """Whether all parts of a chord have returned, by the answers to reading its size and its parts."""
-    return bool(counted) and bool(counted[0].kvs) and counted[1].count >= int(counted[0].kvs[0].value)
 
 
 def _flush(**_: Any) -> None:
