@@ -138,9 +138,10 @@ def test_a_retry_does_not_replace_a_success_that_is_stored_while_it_is_written(t
         backend.store_result(task_id, None, before)
     get_kv = type(backend.kv).get_kv
 
-    def succeed_after_the_read(kv, *arguments, **options):
-        found = get_kv(kv, *arguments, **options)
-        backend.store_result(task_id, 7, "SUCCESS")
+    def succeed_after_the_read(kv, key, **options):
+        found = get_kv(kv, key, **options)
+        if key.endswith(task_id.encode()):  # the key of the shared lease is read, too
+            backend.store_result(task_id, 7, "SUCCESS")
         return found
 
     with monkeypatch.context() as patch:
