@@ -389,7 +389,7 @@ class Channel(virtual.Channel):
     def _put_expiring(self, write: Write, expires_s: float) -> None:
         kv = self.connection.kv
         shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(
-            lambda lease: commit(kv, [], Put(*write[:2], lease=lease))
+            lambda lease: put_or_reserve(kv, write.key, write.value, lease)
         )
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
