@@ -1,5 +1,6 @@
 """How Celery's consumers hold and acknowledge messages: on each pool, when they are blocked, and on a full cluster."""
 
+import signal
 from contextlib import suppress
 from pathlib import Path
 
@@ -85,6 +86,23 @@ def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, pool):
         assert noted(notes) == [*blocks, "crash"]
         assert kv.count("celery/u/") == kv.count("celery/q/celery/") == 0, "nobody can start it again"
         kv.wait(holder, until="deleted", timeout=WAIT_S)
+
+
+@pytest.mark.long
+def test_a_stopped_worker_loses_its_messages_and_does_not_start_them_afterwards(make_cluster, start, tmp_path):
+    cluster = make_cluster(size=1).start()
+    app, notes = make_app(cluster.endpoints), str(tmp_path / "notes")
+    worker = start(cluster, "solo")
+    app.tasks["block"].delay(notes, 3)
+    app.tasks["load"].apply_async((notes, ""), countdown=3)
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        wait_until(lambda: kv.count("celery/u/") == 2, "both to be taken", deadline_s=WAIT_S)
+        worker.process.send_signal(signal.SIGSTOP)
+        start(cluster, "solo")
+        wait_until(lambda: "load" in noted(notes), "the other worker", deadline_s=WAIT_S)
+        worker.process.send_signal(signal.SIGCONT)
+        wait_until(lambda: worker.log.read_text().count("Connected to") >= 2, "a new connection", deadline_s=WAIT_S)
+        assert noted(notes).count("load") == 1
 
 
 @pytest.mark.long

@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_OPTIONS: Final = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
 _RETRY_HOOKS: Final = ("errback", "callback", "retry_errors", "on_revive")
-_OWN_OPTIONS: Final = ("confirm_publish", "lease_ttl", "timeout", "global_keyprefix", "client_name")
+_OWN_OPTIONS: Final = ("confirm_ack", "confirm_publish", "lease_ttl", "timeout", "global_keyprefix", "client_name")
 BROKER_OPTIONS: Final = (*_OWN_OPTIONS, "body_encoding", "deadletter_queue", *_RETRY_OPTIONS, *_RETRY_HOOKS)
 """The `broker_transport_options` that are honoured. kombu reads those of retries, and copies retry policies there."""
 

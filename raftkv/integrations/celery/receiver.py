@@ -145,8 +145,6 @@ class Receiver:
         """Give everything back."""
         if self.is_inherited or self._ended.done():
             return
-        if self._kept is not None:
-            self._kept[1].withdraw()
         self.wake(self._closing)
         try:
             self._ended.result(END_S)
@@ -223,6 +221,8 @@ class Receiver:
                 for puller in self._pullers:
                     await puller.finish()
             finally:
+                if self._kept is not None:
+                    self._kept[1].withdraw()
                 with suppress(LeaseNotFound):
                     await kv.lease_revoke(lease)
             await self._restore(number)  # without its lease, no late request can take a message any more
