@@ -117,6 +117,7 @@ def test_a_worker_starts_on_a_full_cluster_and_empties_it(make_cluster, start, t
     assert worker.process.poll() is None
 
 
+@pytest.mark.long
 def test_a_consumer_takes_and_gives_back_without_space_or_leases(make_cluster):
     cluster = make_cluster(size=1, environment=settings(leases_max=40)).start()
     with raftkv.Client(cluster.endpoints, timeout=20) as kv, kombu.Connection(f"raftkv://{cluster.endpoints}") as full:
