@@ -1,5 +1,6 @@
 """How Celery's consumers hold and acknowledge messages: on each pool, when they are blocked, and on a full cluster."""
 
+import signal
 from contextlib import suppress
 from pathlib import Path
 
@@ -88,6 +89,23 @@ def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, pool):
 
 
 @pytest.mark.long
+def test_a_stopped_worker_loses_its_messages_and_does_not_start_them_afterwards(make_cluster, start, tmp_path):
+    cluster = make_cluster(size=1).start()
+    app, notes = make_app(cluster.endpoints), str(tmp_path / "notes")
+    worker = start(cluster, "solo")
+    app.tasks["block"].delay(notes, 3)
+    app.tasks["load"].apply_async((notes, ""), countdown=3)
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        wait_until(lambda: kv.count("celery/u/") == 2, "both to be taken", deadline_s=WAIT_S)
+        worker.process.send_signal(signal.SIGSTOP)
+        start(cluster, "solo")
+        wait_until(lambda: "load" in noted(notes), "the other worker", deadline_s=WAIT_S)
+        worker.process.send_signal(signal.SIGCONT)
+        wait_until(lambda: worker.log.read_text().count("Connected to") >= 2, "a new connection", deadline_s=WAIT_S)
+        assert noted(notes).count("load") == 1
+
+
+@pytest.mark.long
 def test_a_worker_starts_on_a_full_cluster_and_empties_it(make_cluster, start, tmp_path):
     cluster = make_cluster(size=1, environment=QUOTA).start()
     app, notes, sent = make_app(cluster.endpoints), str(tmp_path / "notes"), []
@@ -99,6 +117,7 @@ def test_a_worker_starts_on_a_full_cluster_and_empties_it(make_cluster, start, t
     assert worker.process.poll() is None
 
 
+@pytest.mark.long
 def test_a_consumer_takes_and_gives_back_without_space_or_leases(make_cluster):
     cluster = make_cluster(size=1, environment=settings(leases_max=40)).start()
     with raftkv.Client(cluster.endpoints, timeout=20) as kv, kombu.Connection(f"raftkv://{cluster.endpoints}") as full:
