@@ -1,9 +1,12 @@
 """How long many agents of torchrun take to form a round, and what they write while nothing happens.
 
-    python bench/torchrun_agents.py [--nodes 1024] [--members 3] [--idle 60]
+    python bench/torchrun_agents.py [--nodes 1024] [--members 3] [--idle 60] [--share-clients]
 
 The agents are those of the backend, each with a client of its own, in a few processes and without torch. They make the
 requests with which torch's agents assign ranks. A real cluster runs on the same machine.
+
+With --share-clients the agents of a process have one client. The cluster has the same keys, leases, renewals and
+watches then, but few connections, so an idle hour can be measured on a machine that has other work.
 """
 
 import argparse
@@ -15,6 +18,7 @@ import resource
 import time
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
+from typing import Any
 
 import uvloop
 
@@ -62,9 +66,11 @@ def disk_writes(cluster: Cluster) -> int:
     return max(int(text.partition("\nwrite_bytes: ")[2].split()[0]) for text in texts)
 
 
-async def take_part(endpoints: str, nodes: int, numbers: range, step: Barrier) -> None:
+async def take_part(endpoints: str, nodes: int, numbers: range, shares_client: bool, step: Barrier) -> None:
     """The agents with these numbers. The last of all is a spare. Each `step` is one of all processes together."""
-    clients = {number: await raftkv.connect(endpoints, timeout=30).__aenter__() for number in numbers}
+    owners = {numbers[0], numbers[-1]} if shares_client else numbers  # agent 0 is lost by closing its client
+    own = {number: await raftkv.connect(endpoints, timeout=30).__aenter__() for number in owners}
+    clients = {number: own.get(number, own[numbers[-1]]) for number in numbers}
     settings = Settings(RUN, nodes, nodes, "", is_spare=True)
     agents = {
         number: Agent(kv, settings._replace(address=f"gpu-node-{number:04}.cluster.example.com"), lambda line: None)
@@ -86,18 +92,18 @@ async def take_part(endpoints: str, nodes: int, numbers: range, step: Barrier) -
     os._exit(0)
 
 
-def simulate(endpoints: str, nodes: int, numbers: range, step: Barrier) -> None:
+def simulate(*part: Any) -> None:
     """Real agents have a machine each. These take their CPU time from the members, so they save where they can."""
     gc.set_threshold(100_000)
-    uvloop.run(take_part(endpoints, nodes, numbers, step))
+    uvloop.run(take_part(*part))
 
 
-def measure(cluster: Cluster, nodes: int, idle_s: float) -> None:
+def measure(cluster: Cluster, nodes: int, idle_s: float, shares_clients: bool) -> None:
     processes = min(PROCESSES, nodes // 2)
     forks = multiprocessing.get_context("fork")
     step = forks.Barrier(processes + 1, timeout=idle_s + 120)
     for first in range(processes):
-        part = (cluster.endpoints, nodes, range(first, nodes + 1, processes), step)
+        part = (cluster.endpoints, nodes, range(first, nodes + 1, processes), shares_clients, step)
         forks.Process(target=simulate, args=part, daemon=True).start()
     step.wait()
     began = time.monotonic()
@@ -125,12 +131,13 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1024)
     parser.add_argument("--members", type=int, default=3)
     parser.add_argument("--idle", type=float, default=60, help="seconds")
+    parser.add_argument("--share-clients", action="store_true")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with Cluster(ClusterOptions(size=options.members)) as cluster:
         cluster.start()
-        measure(cluster, options.nodes, options.idle)
+        measure(cluster, options.nodes, options.idle, options.share_clients)
 
 
 if __name__ == "__main__":
