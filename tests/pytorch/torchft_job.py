@@ -135,7 +135,7 @@ class Job:
 def train_through_failures(cluster, start, tmp_path, version):
     """Eight replicas, for a quarter of an hour."""
     job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
-    job.wait_for_all()
+    job.wait_for_all(deadline_s=300)  # each replica imports torch
     undisturbed = job.run_for(60) / 60
     steps = 0
     for number in range(KILLS):
