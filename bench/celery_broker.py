@@ -25,7 +25,7 @@ from celery_app import new_app
 from processes import HOST, Cluster, die_with_parent, free_ports, wait_until
 from raftkv_cluster import RaftkvKind
 
-from raftkv.integrations.celery.transport import flush
+from raftkv.integrations.celery.sender import flush
 
 HERE = Path(__file__).parent
 SUBMIT_MIN = 0.6

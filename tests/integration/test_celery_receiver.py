@@ -11,7 +11,7 @@ from celery import chord
 import raftkv
 import raftkv.integrations.celery.alias
 from raftkv.errors import NoSpace, TooManyLeases
-from raftkv.integrations.celery import receiver
+from raftkv.integrations.celery import puller
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from raftkv_jepsen.machines.waiting import wait_until
@@ -152,7 +152,7 @@ def test_the_cluster_knows_at_once_what_became_of_a_polled_message(healthy, kv):
 
 
 def test_without_a_prefetch_count_a_consumer_holds_any_number(healthy, monkeypatch):
-    monkeypatch.setattr(receiver, "AHEAD_MAX", 3)
+    monkeypatch.setattr(puller, "AHEAD_MAX", 3)
     with kombu.Connection(f"raftkv://{healthy.endpoints}/unlimited") as connection:
         received = []
         for number in range(10):

@@ -24,7 +24,8 @@ from raftkv.integrations.celery.address import without_password
 from raftkv.integrations.celery.chords import Chords
 from raftkv.integrations.celery.result_leases import commit, put_or_reserve, shared_lease
 from raftkv.integrations.celery.result_options import find_backend
-from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
+from raftkv.integrations.celery.sender import flush
+from raftkv.integrations.celery.transport import CONNECTION_ERRORS
 
 READS_MAX: Final = 100  # in one transaction
 KEYS_MAX: Final = 1_000  # in one wait

@@ -1,15 +1,48 @@
-"""Messages that cannot be stored as they are: values that msgpack refuses, and large ones of remote control."""
+"""How messages are stored, also those with values that msgpack refuses, and large ones of remote control."""
 
 import json
 import re
 from typing import Any, Final
 
+import msgpack
 from kombu import compression, serialization
-from kombu.utils.json import object_hook
+from kombu.utils.json import JSONEncoder, object_hook
 
+from raftkv.integrations.celery.receiver import DELIVERED_AGAIN, FRESH, Delivery
+
+TRANSIENT: Final = 1
+"""A delivery mode: the message may be lost. So are events, remote control and replies."""
 _AS_JSON: Final = "__raftkv_json__"
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _QUEUE_OF_CLIENT: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+_default = JSONEncoder().default
+
+
+def pack(message: dict[str, Any]) -> bytes:
+    """The value of a message's key."""
+    try:
+        packed: bytes = msgpack.packb(message, default=_default)
+    except (UnicodeEncodeError, OverflowError, TypeError):
+        packed = msgpack.packb(packable(message), default=_default)
+    return FRESH + packed
+
+
+def unpack(delivery: Delivery) -> dict[str, Any]:
+    """The message as kombu knows it."""
+    again = delivery.value.startswith(DELIVERED_AGAIN)
+    message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=restored, strict_map_key=False)
+    message["properties"]["delivery_tag"] = delivery.tag  # a message in two queues would have one tag otherwise
+    if again:
+        message["properties"]["delivery_info"]["redelivered"] = True
+    if delivery.token is not None and is_task(message):
+        message["headers"]["raftkv_token"] = delivery.token
+    return message
+
+
+def is_transient(message: dict[str, Any]) -> bool:
+    """Whether it may be lost."""
+    return bool(message["properties"].get("delivery_mode") == TRANSIENT)
 
 
 def packable(value: Any, name: object = None) -> Any:

@@ -15,7 +15,8 @@ from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from raftkv.errors import RaftKVError
-from raftkv.integrations.celery.receiver import OUTAGE_S, Puller
+from raftkv.integrations.celery.puller import Puller
+from raftkv.integrations.celery.receiver import OUTAGE_S
 
 if TYPE_CHECKING:
     from raftkv import Client

@@ -13,8 +13,8 @@ from kombu import pools
 from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
 from raftkv.integrations.celery import address, chords
+from raftkv.integrations.celery.messages import unpack
 from raftkv.integrations.celery.receiver import Delivery
-from raftkv.integrations.celery.transport import unpack
 from raftkv.testing import Cluster, _Line
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

@@ -1,0 +1,55 @@
+"""Hands messages from the client's background thread to the thread that consumes."""
+
+import socket
+from contextlib import suppress
+from queue import SimpleQueue
+
+from raftkv.integrations.celery.receiver import Delivery
+
+
+class Inbox:
+    """What the receiver delivers, for the thread that consumes.
+
+    Its descriptor is readable while there is something, for Celery's event loop.
+    """
+
+    def __init__(self) -> None:
+        self._queue: SimpleQueue[Delivery | BaseException] = SimpleQueue()
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._is_signalled = False
+
+    def fileno(self) -> int:
+        return self._reader.fileno()
+
+    def put(self, item: Delivery | BaseException) -> None:
+        self._queue.put(item)
+        self._signal()
+
+    def get(self, timeout: float | None) -> Delivery | BaseException:
+        """Raises Empty."""
+        return self._queue.get(timeout != 0, timeout)
+
+    def take_all(self) -> list[Delivery | BaseException]:
+        """Everything that is there now."""
+        if self._is_signalled:
+            self._reader.recv(16)
+            self._is_signalled = False
+        items = []
+        while not self._queue.empty():
+            items.append(self._queue.get())
+        return items
+
+    def put_back(self, items: list[Delivery | BaseException]) -> None:
+        for item in items:
+            self.put(item)
+
+    def close(self) -> None:
+        self._reader.close()
+        self._writer.close()
+
+    def _signal(self) -> None:
+        if not self._is_signalled:
+            self._is_signalled = True
+            with suppress(OSError):  # it was closed
+                self._writer.send(b"1")
