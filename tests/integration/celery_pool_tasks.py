@@ -19,6 +19,8 @@ def make_app(endpoints):
     url = f"raftkv://{endpoints}"
     app = Celery("celery_pool_tasks", broker=url, backend=url, set_as_current=False)
     app.conf.broker_transport_options = {"lease_ttl": LEASE_TTL_S}
+    if os.environ.get("TEST_CONFIRM_ACK"):
+        app.conf.broker_transport_options["confirm_ack"] = True
 
     @app.task(name="sum", shared=False)
     def total(numbers):

@@ -36,10 +36,10 @@ def start(tmp_path):
     """Starts a worker, which ends with the test."""
     started = []
 
-    def start(cluster, pool):
+    def start(cluster, pool, waits=True):
         arguments = ("worker", "-l", "info", "-P", pool, "-c", "2", "-E")
         started.append(Worker(cluster, tmp_path, *arguments, application="tests.integration.celery_pool_tasks"))
-        return started[-1].wait_ready()
+        return started[-1].wait_ready() if waits else started[-1]
 
     yield start
     for each in started:
@@ -58,7 +58,9 @@ def receive(connection, received, count):
 
 @pytest.mark.long
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
-def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, pool):
+def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, monkeypatch, pool):
+    if pool == "prefork":
+        monkeypatch.setenv("TEST_CONFIRM_ACK", "1")  # the default of the others
     cluster = make_cluster(size=1).start()
     app, notes = make_app(cluster.endpoints), str(tmp_path / "notes")
     worker, total, block = start(cluster, pool), app.tasks["sum"], app.tasks["block"]
@@ -86,6 +88,21 @@ def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, pool):
         assert noted(notes) == [*blocks, "crash"]
         assert kv.count("celery/u/") == kv.count("celery/q/celery/") == 0, "nobody can start it again"
         kv.wait(holder, until="deleted", timeout=WAIT_S)
+
+
+@pytest.mark.long
+def test_a_task_that_has_crashed_a_whole_worker_of_processes_does_not_come_a_third_time(make_cluster, start, tmp_path):
+    cluster = make_cluster(size=1).start()
+    app, notes = make_app(cluster.endpoints), str(tmp_path / "notes")
+    app.tasks["crash"].delay(notes)
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        with app.connection_for_read() as first:  # as a worker that ends before its acknowledgement is sent
+            assert first.default_channel.basic_get("celery")
+        assert kv.count("celery/q/celery/") == 1
+        worker = start(cluster, "prefork", waits=False)
+        worker.process.wait(WAIT_S)
+        assert noted(notes) == ["crash"]
+        assert kv.count("celery/u/") == kv.count("celery/q/celery/") == 0
 
 
 @pytest.mark.long

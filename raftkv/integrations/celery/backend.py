@@ -150,11 +150,19 @@ class Backend(Chords):
     def _with_lease(self, write: Callable[[int], T]) -> T:
         return self._patiently("store a result", partial(self._expiring, self.expires, write))
 
+    def _meta_of(self, task_id: str, value: bytes) -> Any:
+        """The id is only in the key. In the value it would take an eighth of the space of a small result."""
+        return {**self.decode_result(value), "task_id": task_id}
+
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        value = self.get(self.get_key_for_task(task_id))
+        return self._meta_of(task_id, value) if value else {"status": states.PENDING, "result": None}
+
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        key, value = self._prefix + self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id})
+        key, value = self._prefix + self.get_key_for_task(task_id), self.encode(meta)
         ttl_s = self.expires
         if state == states.FAILURE and (failure_ttl := self.app.conf.get("result_failure_expires")) is not None:
             ttl_s = self.prepare_expires(failure_ttl)
@@ -212,7 +220,7 @@ class Backend(Chords):
         if first_s > 0 and on_message is None:
             with suppress(*CONNECTION_ERRORS):
                 pair = self.kv.wait(self._prefix + self.get_key_for_task(task_id), timeout=first_s)
-                meta = pair and self.decode_result(pair.value)
+                meta = pair and self._meta_of(task_id, pair.value)
         if meta and meta["status"] in states.READY_STATES:
             self._cache[task_id] = meta
         else:
@@ -246,9 +254,9 @@ class Backend(Chords):
                     continue
                 if on_message is not None:
                     for each in self._states_since(seen.get(task_id), pair, deadline):
-                        on_message(self.decode_result(each.value))
+                        on_message(self._meta_of(task_id, each.value))
                     seen[task_id] = pair
-                meta = self.decode_result(pair.value)
+                meta = self._meta_of(task_id, pair.value)
                 if meta["status"] in READY_STATES:
                     del names[task_id]
                     self._cache[task_id] = meta

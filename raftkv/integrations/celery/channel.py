@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, Callable, Final
 from urllib.parse import unquote
 
 from kombu.exceptions import ChannelError
+from kombu.log import get_logger
 from kombu.transport import virtual
 
 from raftkv import errors
 from raftkv.integrations.celery import callbacks, messages, patience, room
 from raftkv.integrations.celery.messages import is_transient, pack, unpack
+from raftkv.integrations.celery.options import key_prefix
 from raftkv.integrations.celery.puller import Puller
 from raftkv.integrations.celery.receiver import BYTES_MAX, Delivery, part
 from raftkv.integrations.celery.result_leases import put_or_reserve, shared_lease
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 BINDINGS_S: Final = 1.0
 """How long a process uses the bindings of an exchange before it reads them again."""
+
+logger = get_logger(__name__)
 
 
 def _rpc_expires_s(queue: str, message: dict[str, Any]) -> float | None:
@@ -282,10 +286,25 @@ class Channel(virtual.Channel):
             if not no_ack:
                 self.connection.receiver.keep_while_blocked()
             self.puller.consume(queue, no_ack)
+            self._warn_of_older_messages(queue)
         if "celery.worker" in sys.modules:  # kombu is also used without Celery
             from raftkv.integrations.celery import starts
 
             starts.install()
+
+    def _warn_of_older_messages(self, queue: str) -> None:
+        """Versions up to 0.3.2 ignore `global_keyprefix`. Their messages cannot be told from another project's."""
+        own = key_prefix(self.connection.client.transport_options)
+        if own and queue not in self._transient:
+            shared = self.connection.prefix.removesuffix(own) + b"q/" + part(queue) + b"/"
+            with suppress(errors.PermissionDenied):
+                if count := self.connection.kv.count(shared):
+                    logger.warning(
+                        "%d messages wait in the queue %r outside of global_keyprefix. If raftkv 0.3.2 or older has "
+                        "sent them for this project, run a worker without that option until they are done",
+                        count,
+                        queue,
+                    )
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self._tag_to_queue.get(consumer_tag)

@@ -3,6 +3,9 @@
 Celery only notes an early acknowledgement for its event loop, and starts the task. If that crashes the worker or keeps
 the GIL, the message is still held, and goes to the next worker. So whoever runs the task first deletes the message, and
 starts only if it was still there. Celery has no signal that can hold a task back, so this wraps the pool's `on_apply`.
+
+That write would cost a pool of processes a fifth of its rate, and there the event loop does not depend on tasks. So by
+default it deletes first only a message that was delivered before, as is one whose task has crashed a whole worker.
 """
 
 from contextlib import suppress
@@ -35,12 +38,12 @@ def _wrap_pool(sender: Any, **details: Any) -> None:
     pool, connection = sender.pool, sender.connection
     if connection.transport.driver_type == "raftkv":
         is_in_process = any(kind.__module__ in IN_PROCESS for kind in type(pool).__mro__)
-        confirms = connection.transport_options.get("confirm_ack", True)
+        confirms = connection.transport_options.get("confirm_ack", is_in_process or None)
         pool.on_apply = partial(_apply, pool.on_apply, is_in_process, confirms)
 
 
 def _apply(
-    on_apply: Callable[..., Any], is_in_process: bool, confirms: bool, target: Any, *args: Any, **options: Any
+    on_apply: Callable[..., Any], is_in_process: bool, confirms: bool | None, target: Any, *args: Any, **options: Any
 ) -> Any:
     accept: Any = options.get("accept_callback")
     request: Any = getattr(accept, "__self__", None)
@@ -48,6 +51,8 @@ def _apply(
     if message is None or "raftkv_token" not in message.headers:
         return on_apply(target, *args, **options)
     puller = message.channel.puller
+    if confirms is None:
+        confirms = bool(message.delivery_info.get("redelivered"))
     if confirms and not request.task.acks_late:
         target = partial(_start_once, message.headers["raftkv_token"][0], target)
         options["accept_callback"] = partial(_accept, puller, message.delivery_tag, accept)

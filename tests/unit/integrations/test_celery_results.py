@@ -116,6 +116,15 @@ def test_on_message_gets_each_state_once_and_in_order(cluster, is_group):
     assert seen == [0, 1, 2, 3, 4]
 
 
+def test_a_result_has_all_fields_of_celery_although_it_is_stored_without_its_id(cluster):
+    backend = new_app().backend
+    backend.store_result("id", 13, "SUCCESS")
+    assert b"task_id" not in backend.kv.get("celery/r/celery-task-meta-id")
+    for meta in (backend.get_task_meta("id", cache=False), next(backend.get_many(["id"]))[1], backend.wait_for("id")):
+        assert meta.keys() == {"status", "result", "traceback", "children", "date_done", "task_id"}
+        assert meta["task_id"] == "id"
+
+
 def keys_by_lease(app):
     return Counter(pair.lease for pair in app.backend.kv.get_prefix("celery/r/"))
 
