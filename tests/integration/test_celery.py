@@ -325,7 +325,7 @@ def test_a_leader_killed_under_load(tasks, kv, healthy):
 
 def test_the_documented_example(healthy, start, tmp_path, monkeypatch):
     """As a user runs it, in a program of its own that imports nothing of raftkv."""
-    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text().partition("## One pool")[0], re.DOTALL)
+    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert example.count("\n") <= 20 and "import raftkv" not in example
     example = example.replace("127.0.0.1:2379", f"{healthy.endpoints}/example")
     call, behind = example.partition("if __name__")[1:]
