@@ -111,7 +111,7 @@ TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
 ONLY ?=
 test-torch: $(TORCH)/.installed $(TORCHFT)/.installed network-tools ## PyTorch on a real cluster: store, torchrun, torchft
-	PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rs -o faulthandler_timeout=600 $(PROCESSES) --no-loadscope-reorder -m "$(ONLY)" tests/pytorch
+	@$(MAKE) --jobs torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
 
 test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
 	$(PYTHON) -m venv $(VENV)/integrations
@@ -215,6 +215,14 @@ check-members:
 check-others:
 	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) $(IN_MEMORY) \
 		$(addprefix tests/,paper scenarios tidy compatibility)
+
+# The two tests of eight replicas take as long as all others, and xdist would let another file wait behind them.
+TORCH_PYTEST := PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rfEs -o faulthandler_timeout=1500 -m "$(ONLY)"
+REPLICAS := tests/pytorch/test_eight_replicas.py
+torch-files:
+	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),$(PARALLEL)) --no-loadscope-reorder --ignore=$(REPLICAS) tests/pytorch
+torch-replicas:
+	$(TORCH_PYTEST) -n 2 $(REPLICAS)
 
 newest: $(STAMP)
 	@tools/other_python.sh $(NEWEST)

@@ -1,12 +1,66 @@
-"""The release of torchft under failures. Each version has a file, because only files run side by side."""
+"""Unchanged torchft trains on for a quarter of an hour, while its replicas, its hosts and members fail."""
+
+import os
+import random
+import signal
+import sys
 
 import pytest
 
-from .torchft_job import train_through_failures
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .torchft_job import Job
 
 PHASE_S_MAX = 1_500  # of a test, see tests/conftest.py
+KILLS, KILL_INTERVAL_S = 20, 30
+FROZEN_S = 10
 
 
 @pytest.mark.long
-def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, tmp_path):
-    train_through_failures(cluster, start, tmp_path, "torchft")
+@pytest.mark.parametrize("version", ["torchft", "torchft-nightly"])
+def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, tmp_path, version):
+    job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
+    job.wait_for_all(deadline_s=300)  # each replica imports torch
+    undisturbed = job.run_for(60) / 60
+    steps = 0
+    for number in range(KILLS):
+        host = random.randrange(len(job.hosts))
+        if number % 3 == 0:
+            os.kill(job.replica(host), signal.SIGKILL)
+        elif number % 3 == 1:
+            job.hosts[host].kill()
+        else:
+            member = random.choice(cluster.nodes)
+            member.kill()
+            member.start()
+        steps += job.run_for(KILL_INTERVAL_S)
+    kept = steps / KILL_INTERVAL_S / KILLS / undisturbed
+    sys.stdout.write(f"{version}: {undisturbed:.2f} steps/s, and {kept:.0%} of that with failures\n")
+
+    job.wait_for_all()
+    frozen = job.replica(3)
+    os.kill(frozen, signal.SIGSTOP)
+    assert job.run_for(FROZEN_S), "a frozen process"
+    os.kill(frozen, signal.SIGCONT)
+    job.wait_for_all()
+
+    frozen = job.leader()
+    processes = job.hosts[frozen].pid, job.replica(frozen)
+    for process in processes:
+        os.kill(process, signal.SIGSTOP)
+    assert job.run_for(FROZEN_S), "a frozen host, with the elected lighthouse"
+    for process in processes:
+        os.kill(process, signal.SIGCONT)
+    job.wait_for_all()
+
+    hosts = list(job.hosts)
+    for member in cluster.nodes[:2]:
+        member.kill()
+    job.run_for(60)
+    for member in cluster.nodes[:2]:
+        member.start()
+    step = job.step
+    wait_until(lambda: job.step > step + 5, "steps after a minute without a majority", deadline_s=60, seen=job.report)
+    assert job.hosts == hosts, "no replica has ended meanwhile"
+    job.check()
+    assert kept >= 0.9

@@ -1,9 +1,6 @@
-"""A job of unchanged torchft on real processes, and a long series of failures for it."""
+"""A job of unchanged torchft on real processes."""
 
 import os
-import random
-import signal
-import sys
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -19,8 +16,6 @@ from .conftest import output_of, script, torch_environment
 
 PACKAGES = Path(__file__).parents[2] / ".venv" / "torchft"
 GLOO_TIMEOUT_S = 2
-KILLS, KILL_INTERVAL_S = 20, 30
-FROZEN_S = 10
 
 
 def torchft_environment(version="torchft"):
@@ -130,52 +125,3 @@ class Job:
                         yield quorum
                     if batch.revision >= last.mod_revision:
                         return
-
-
-def train_through_failures(cluster, start, tmp_path, version):
-    """Eight replicas, for a quarter of an hour."""
-    job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
-    job.wait_for_all(deadline_s=300)  # each replica imports torch
-    undisturbed = job.run_for(60) / 60
-    steps = 0
-    for number in range(KILLS):
-        host = random.randrange(len(job.hosts))
-        if number % 3 == 0:
-            os.kill(job.replica(host), signal.SIGKILL)
-        elif number % 3 == 1:
-            job.hosts[host].kill()
-        else:
-            member = random.choice(cluster.nodes)
-            member.kill()
-            member.start()
-        steps += job.run_for(KILL_INTERVAL_S)
-    kept = steps / KILL_INTERVAL_S / KILLS / undisturbed
-    sys.stdout.write(f"{version}: {undisturbed:.2f} steps/s, and {kept:.0%} of that with failures\n")
-
-    job.wait_for_all()
-    frozen = job.replica(3)
-    os.kill(frozen, signal.SIGSTOP)
-    assert job.run_for(FROZEN_S), "a frozen process"
-    os.kill(frozen, signal.SIGCONT)
-    job.wait_for_all()
-
-    frozen = job.leader()
-    processes = job.hosts[frozen].pid, job.replica(frozen)
-    for process in processes:
-        os.kill(process, signal.SIGSTOP)
-    assert job.run_for(FROZEN_S), "a frozen host, with the elected lighthouse"
-    for process in processes:
-        os.kill(process, signal.SIGCONT)
-    job.wait_for_all()
-
-    hosts = list(job.hosts)
-    for member in cluster.nodes[:2]:
-        member.kill()
-    job.run_for(60)
-    for member in cluster.nodes[:2]:
-        member.start()
-    step = job.step
-    wait_until(lambda: job.step > step + 5, "steps after a minute without a majority", deadline_s=60, seen=job.report)
-    assert job.hosts == hosts, "no replica has ended meanwhile"
-    job.check()
-    assert kept >= 0.9
