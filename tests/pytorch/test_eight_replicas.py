@@ -20,17 +20,17 @@ FROZEN_S = 10
 @pytest.mark.parametrize("version", ["torchft", "torchft-nightly"])
 def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, tmp_path, version):
     job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
-    job.wait_for_all(deadline_s=300)  # each replica imports torch
+    job.wait_for_all()
     undisturbed = job.run_for(60) / 60
-    steps = 0
+    steps, draw = 0, random.Random(version)
     for number in range(KILLS):
-        host = random.randrange(len(job.hosts))
+        host = draw.randrange(len(job.hosts))
         if number % 3 == 0:
             os.kill(job.replica(host), signal.SIGKILL)
         elif number % 3 == 1:
             job.hosts[host].kill()
         else:
-            member = random.choice(cluster.nodes)
+            member = draw.choice(cluster.nodes)
             member.kill()
             member.start()
         steps += job.run_for(KILL_INTERVAL_S)

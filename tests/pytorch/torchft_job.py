@@ -48,9 +48,12 @@ class Job:
         return self._start(*words, "--min-replicas", "2", "--", *replica, **self._environment)
 
     def replica(self, number):
-        """The process id of the replica on a host."""
-        said = [line for line in output_of(self.hosts[number]).splitlines() if line.startswith("pid ")]
-        return int(said[-1].split()[1])
+        """The process id of the replica on a host. One that was started again may still import torch."""
+
+        def said():
+            return [line for line in output_of(self.hosts[number]).splitlines() if line.startswith("pid ")]
+
+        return int(wait_until(said, f"replica {number}", deadline_s=300, interval_s=0.2)[-1].split()[1])
 
     def commits(self):
         """Time, quorum, step, number of participants and weight of each committed step, by replica."""
@@ -61,8 +64,8 @@ class Job:
     def step(self):
         return max((line[2] for log in self.commits() for line in log), default=0)
 
-    def wait_for_all(self, deadline_s=120):
-        """Wait until all replicas commit steps together."""
+    def wait_for_all(self, deadline_s=300):
+        """Wait until all replicas commit steps together. Each that starts has to import torch."""
 
         def together():
             self.restart_ended()
