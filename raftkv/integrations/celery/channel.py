@@ -6,13 +6,14 @@ from functools import cached_property
 from os import urandom
 from queue import Empty
 from time import monotonic, time_ns
-from typing import TYPE_CHECKING, Any, Callable, Final
+from typing import Any, Callable, Final
 from urllib.parse import unquote
 
 from kombu.exceptions import ChannelError
 from kombu.log import get_logger
 from kombu.transport import virtual
 
+import raftkv
 from raftkv import errors
 from raftkv.integrations.celery import callbacks, messages, patience, room
 from raftkv.integrations.celery.messages import is_transient, pack, unpack
@@ -21,9 +22,6 @@ from raftkv.integrations.celery.puller import Puller
 from raftkv.integrations.celery.receiver import BYTES_MAX, Delivery, part
 from raftkv.integrations.celery.result_leases import put_or_reserve, shared_lease
 from raftkv.integrations.celery.sender import PublishBatch, Write, sender_of
-
-if TYPE_CHECKING:
-    from raftkv.integrations.celery.transport import Transport
 
 BINDINGS_S: Final = 1.0
 """How long a process uses the bindings of an exchange before it reads them again."""
@@ -86,15 +84,18 @@ class Channel(virtual.Channel):
 
     QoS = QoS
     Message = callbacks.Message
-    connection: "Transport"
+    connection: Any
+    """The transport, as kombu names it."""
     supports_fanout = True
     body_encoding = None  # msgpack holds bytes
     confirm_publish = True
     is_polled = False
     from_transport_options = (*virtual.Channel.from_transport_options, "confirm_publish")
 
-    def __init__(self, connection: "Transport", **options: Any) -> None:
+    def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
+        self._kv: raftkv.Client = connection.kv
+        self._root: bytes = connection.prefix
         self._exchanges = connection.fanout_exchanges
         self._transient: set[str] = set()
         """Queues that end with this connection."""
@@ -146,13 +147,13 @@ class Channel(virtual.Channel):
         elif _publish_batch is not None:
             _publish_batch.add(write)
         elif self.confirm_publish and len(write.value) > BYTES_MAX and is_transient(message):
-            sender_of(self.connection.kv).send(write).result()  # it may be too large, and the caller has to know
+            sender_of(self._kv).send(write).result()  # it may be too large, and the caller has to know
         else:
             self.connection.send(write, self.confirm_publish and not is_transient(message))
 
     def _put_expiring(self, write: Write, expires_s: float) -> None:
-        kv = self.connection.kv
-        shared_lease(kv, self.connection.prefix + b"r/", expires_s).use(
+        kv = self._kv
+        shared_lease(kv, self._root + b"r/", expires_s).use(
             lambda lease: put_or_reserve(kv, write.key, write.value, lease)
         )
 
@@ -177,14 +178,14 @@ class Channel(virtual.Channel):
     # Queues and bindings.
 
     def _prefix(self, kind: bytes, *names: str) -> bytes:
-        return self.connection.prefix + b"/".join([kind, *map(part, names), b""])
+        return self._root + b"/".join([kind, *map(part, names), b""])
 
     @patience.for_messages
     def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **options: Any) -> None:
         if auto_delete or exclusive:
             self._transient.add(queue)
         elif queue not in self.connection.queues:
-            kv, key = self.connection.kv, self._prefix(b"d", queue)[:-1]
+            kv, key = self._kv, self._prefix(b"d", queue)[:-1]
             if kv.get(key) is None:
                 with suppress(errors.NoSpace):  # workers have to start, to empty the queues
                     kv.put(key, b"")
@@ -198,7 +199,7 @@ class Channel(virtual.Channel):
         return super().queue_declare(queue, **options)
 
     def _has_queue(self, queue: str, **options: Any) -> bool:
-        kv, bindings = self.connection.kv, self._prefix(b"b")
+        kv, bindings = self._kv, self._prefix(b"b")
         if queue in self._transient or kv.get(self._prefix(b"d", queue)[:-1]) is not None or self._size(queue):
             return True
         # Queues of other connections that end with their consumer, and those of workers up to 0.3.2, have only these.
@@ -212,7 +213,7 @@ class Channel(virtual.Channel):
         if not is_bound:  # kombu deletes messages only with a binding
             self._purge(queue)
         if queue not in self._transient:
-            self.connection.kv.delete(self._prefix(b"d", queue)[:-1])
+            self._kv.delete(self._prefix(b"d", queue)[:-1])
         self._transient.discard(queue)
         self.connection.queues.discard(queue)
 
@@ -220,11 +221,11 @@ class Channel(virtual.Channel):
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         if self.typeof(exchange).type == "fanout":
             if queue not in self._exchanges:
-                page = self.connection.kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
+                page = self._kv.range(prefix=self._prefix(b"f", exchange)[:-1], limit=1, keys_only=True)
                 self.connection.bound_at[queue] = page.revision
             self._exchanges[queue] = exchange
             return
-        kv, key = self.connection.kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
+        kv, key = self._kv, self._prefix(b"b", exchange, queue) + part(routing_key or "")
         if queue in self._transient:
             self.connection.put_with_lease(key)
         elif kv.get(key) is None:
@@ -234,10 +235,11 @@ class Channel(virtual.Channel):
     @patience.for_messages
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
         """The bindings of an exchange, of all processes."""
+        table: list[tuple[str, Any, str]]
         read_at, table = self.connection.tables.get(exchange, (0.0, []))
         if monotonic() - read_at > BINDINGS_S:
             table, prefix = [], self._prefix(b"b", exchange)
-            for pair in self.connection.kv.get_prefix(prefix):
+            for pair in self._kv.get_prefix(prefix):
                 queue, routing_key = (unquote(name.decode()) for name in pair.key[len(prefix) :].split(b"/"))
                 table.append(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, None))
                 self.connection.leases[queue] = pair.lease
@@ -260,14 +262,14 @@ class Channel(virtual.Channel):
         return found
 
     def _size(self, queue: str) -> int:
-        return self.connection.kv.count(self._prefix(b"q", queue))
+        return self._kv.count(self._prefix(b"q", queue))
 
     def _purge(self, queue: str) -> int:
-        return self.connection.kv.delete_prefix(self._prefix(b"q", queue), batch_keys=1_000)
+        return self._kv.delete_prefix(self._prefix(b"q", queue), batch_keys=1_000)
 
     def _delete(self, queue: str, exchange: str = "", routing_key: str = "", *pattern: Any, **options: Any) -> None:
         if queue not in self._exchanges:
-            self.connection.kv.delete(self._prefix(b"b", exchange, queue) + part(routing_key or ""))
+            self._kv.delete(self._prefix(b"b", exchange, queue) + part(routing_key or ""))
             self._purge(queue)
 
     # Consuming.
@@ -296,9 +298,9 @@ class Channel(virtual.Channel):
         """Versions up to 0.3.2 ignore `global_keyprefix`. Their messages cannot be told from another project's."""
         own = key_prefix(self.connection.client.transport_options)
         if own and queue not in self._transient:
-            shared = self.connection.prefix.removesuffix(own) + b"q/" + part(queue) + b"/"
+            shared = self._root.removesuffix(own) + b"q/" + part(queue) + b"/"
             with suppress(errors.PermissionDenied):
-                if count := self.connection.kv.count(shared):
+                if count := self._kv.count(shared):
                     logger.warning(
                         "%d messages wait in the queue %r outside of global_keyprefix. If raftkv 0.3.2 or older has "
                         "sent them for this project, run a worker without that option until they are done",

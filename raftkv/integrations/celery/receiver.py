@@ -24,7 +24,7 @@ from itertools import count
 from os import getpid
 from random import random
 from socket import gethostname
-from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, Protocol, TypeVar, cast
 from urllib.parse import quote
 
 from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, exists
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from raftkv import AsyncClient, AsyncGuarded, Client
     from raftkv.client.process.lease_table import Row
     from raftkv.client.threads.lease_process import LeaseProcess
-    from raftkv.integrations.celery.puller import Puller
 
 T = TypeVar("T")
 
@@ -62,6 +61,18 @@ def part(name: str) -> bytes:
     return quote(name, safe="@:").encode()
 
 
+class Holding(Protocol):
+    """The messages of one channel. puller.py implements it."""
+
+    held: dict[str, KeyValue]
+
+    def on_seen(self, tag: str) -> None: ...
+
+    def give_back(self, tag: str) -> None: ...
+
+    async def finish(self) -> None: ...
+
+
 class Delivery(NamedTuple):
     """For the thread that consumes."""
 
@@ -70,7 +81,7 @@ class Delivery(NamedTuple):
     tag: str
     token: tuple[str, int] | None = None
     """The key that exists while the message is held, and its create revision."""
-    puller: "Puller | None" = None
+    puller: Holding | None = None
 
 
 Deliver = Callable[[Delivery | BaseException], None]
@@ -97,7 +108,7 @@ class Receiver:
         self._ttl_s = ttl_s
         self._generation = fork.generation
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._pullers: list[Puller] = []
+        self._pullers: list[Holding] = []
         self._subscriptions: dict[str, asyncio.Task[None]] = {}
         self._valid_until = 0.0
         self._kept: tuple[LeaseProcess, Row] | None = None
@@ -142,7 +153,7 @@ class Receiver:
         except (RaftKVError, TimeoutError):
             self._ended.cancel()  # other workers move the messages back when the lease has ended
 
-    def add(self, puller: "Puller") -> None:
+    def add(self, puller: Holding) -> None:
         """It is finished when the connection ends."""
         self._pullers.append(puller)
 

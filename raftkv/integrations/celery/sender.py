@@ -5,7 +5,7 @@ import threading
 from collections import deque
 from concurrent.futures import Future
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kombu.exceptions import BatchPublishError
 from kombu.log import get_logger
@@ -17,9 +17,6 @@ from raftkv.client.recipes.base import reserve
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv.integrations.celery import patience, room
 from raftkv.integrations.celery.receiver import BYTES_MAX
-
-if TYPE_CHECKING:
-    from raftkv.integrations.celery.channel import Channel
 
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
@@ -126,7 +123,7 @@ def flush() -> None:
 class PublishBatch:
     """What `Producer.batch()` collects: one flush sends all messages and waits for the cluster once."""
 
-    def __init__(self, channel: "Channel", max_size: int) -> None:
+    def __init__(self, channel: Any, max_size: int) -> None:
         self.channel = channel
         self._max_size = max_size
         self._writes: list[Write] = []
