@@ -10,6 +10,7 @@ from typing import Any, Callable, Coroutine, Final, Mapping, NoReturn, Protocol,
 from raftkv.client.client import AsyncClient
 from raftkv.client.engine_choice import Factory
 from raftkv.client.options import ASYNC_CLIENT_NAME, CLIENT_NAME, Options
+from raftkv.client.process import fork
 from raftkv.errors import InvalidRequest, RaftKVError
 
 T = TypeVar("T")
@@ -46,15 +47,33 @@ def _refuse(method: str, /, *args: object, **options: object) -> NoReturn:
     raise InvalidRequest(f"`start` cannot use {method}, which is written for threads: call it in a thread instead")
 
 
+_green_loops: dict[int, tuple[asyncio.AbstractEventLoop, threading.Thread]] = {}
+"""By generation of forks. The threads of gevent and eventlet share one of the system, which can run only one loop."""
+
+
+def _are_threads_green() -> bool:
+    return threading.get_ident.__module__ != "_thread"
+
+
+def _running_loop(is_shared: bool) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
+    if is_shared and fork.generation in _green_loops:
+        return _green_loops[fork.generation]
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, name="raftkv-background", daemon=True)
+    if is_shared:
+        _green_loops[fork.generation] = loop, thread  # before the start, during which other greenlets run
+    thread.start()
+    return loop, thread
+
+
 class Background:
     """Thread-safe. A forked child needs a new one: the thread stays with the parent."""
 
     def __init__(self, starter: Starter) -> None:
         self._kv = BackgroundClient(starter)
         self._calls: set[asyncio.Task[Any]] = set()
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="raftkv-background", daemon=True)
-        self._thread.start()
+        self._is_shared = _are_threads_green()
+        self._loop, self._thread = _running_loop(self._is_shared)
 
     def start(self, call: "Callable[[AsyncClient], Coroutine[Any, Any, T]]") -> "Future[T]":
         return asyncio.run_coroutine_threadsafe(self._run(call), self._loop)
@@ -64,12 +83,14 @@ class Background:
         if self._loop.is_closed():
             return
         if threading.current_thread() is self._thread:  # in a callback of a future: it cannot wait for itself
-            self._loop.create_task(self._end()).add_done_callback(lambda _: self._loop.stop())
+            self._loop.create_task(self._end()).add_done_callback(lambda _: self._is_shared or self._loop.stop())
             return
         try:
             asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(CLOSE_TIMEOUT_S)
         except (RaftKVError, TimeoutError):
             pass  # what it held expires by itself
+        if self._is_shared:
+            return
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(CLOSE_TIMEOUT_S)
         if not self._thread.is_alive():

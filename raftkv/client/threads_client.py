@@ -91,7 +91,7 @@ class Client(BaseClient):
         with self._background_lock():
             self._kv_engine.bind()  # raises ClientClosed
             if fork.generation not in self._backgrounds:
-                self._backgrounds[fork.generation] = Background(self)
+                self._backgrounds.setdefault(fork.generation, Background(self))  # the lock lets other greenlets in
         return self._backgrounds[fork.generation].start(call)
 
     def close(self) -> None:

@@ -57,7 +57,7 @@ def receive(connection, received, count):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet", "solo"])
 def test_each_pool_runs_each_task_once(make_cluster, start, tmp_path, monkeypatch, pool):
     if pool == "prefork":
         monkeypatch.setenv("TEST_CONFIRM_ACK", "1")  # the default of the others

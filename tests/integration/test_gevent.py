@@ -1,4 +1,4 @@
-"""The blocking client under gevent, which replaces sockets, threads and locks of the whole process."""
+"""The blocking client under gevent and eventlet, which replace sockets, threads and locks of the whole process."""
 
 import subprocess
 import sys
@@ -43,5 +43,38 @@ except gevent.Timeout:
 
 def test_greenlets_share_a_client(healthy):
     command = [sys.executable, "-c", PROGRAM, healthy.endpoints]
+    ran = subprocess.run(command, env=raftkv_environment(), capture_output=True, text=True, timeout=90, check=False)
+    assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr
+
+
+STARTS = """
+import sys, threading, time
+import raftkv
+
+clients = [raftkv.Client(sys.argv[1], timeout=20, lease_process=True) for _ in range(2)]
+written = []
+
+def write(kv):
+    written.append(kv.start(lambda kv: kv.put("started", "x")).result(30))
+
+threads = [threading.Thread(target=write, args=(kv,)) for kv in clients * 2]
+for step in ("start", "join"):
+    for thread in threads:
+        getattr(thread, step)()
+assert len(written) == 4
+clients[0].close()
+write(clients[1])
+with clients[1].lock("kept", ttl=30):
+    time.sleep(1.5)  # the next lock looks whether the lease process still runs
+    with clients[1].lock("next"):
+        print("done")
+"""
+
+
+@pytest.mark.parametrize(
+    "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+)
+def test_several_clients_start_calls_and_have_a_lease_process(healthy, patch):
+    command = [sys.executable, "-c", patch + STARTS, healthy.endpoints]
     ran = subprocess.run(command, env=raftkv_environment(), capture_output=True, text=True, timeout=90, check=False)
     assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr

@@ -12,6 +12,7 @@ While all places are borrowed, threads get them in the order in which they began
 may overtake them for OVERTAKE_S, which saves a switch of threads for each call.
 """
 
+import _socket
 import socket
 import sys
 import threading
@@ -205,8 +206,9 @@ class BlockingConnection:
         try:
             self._socket.settimeout(0.0)
             # On the plain socket, because TLS has no MSG_PEEK. With TLS, a close is announced by data, so unexpected
-            # data means closed.
-            seen = socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
+            # data means closed. eventlet replaces `socket.socket` by a class that its sockets for TLS are not based on.
+            plain = _socket.socket if isinstance(self._socket, _socket.socket) else socket.socket
+            seen = plain.recv(self._socket, 1, socket.MSG_PEEK)
             return bool(seen) and not self._is_encrypted
         except BlockingIOError:
             return True

@@ -136,10 +136,10 @@ class LeaseProcess:
 
     def _has_ended(self) -> bool:
         try:
-            while output := os.read(self._pipes[0], OUTPUT_BYTES_MAX):
-                self._last_line = output.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
-        except BlockingIOError:
-            return False
+            with open(self._pipes[0], "rb", buffering=0, closefd=False) as pipe:  # eventlet's `os.read` would wait
+                while output := pipe.read(OUTPUT_BYTES_MAX):
+                    self._last_line = output.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
+            return output is not None
         except OSError as error:
             self._last_line = str(error)
         return True

@@ -86,7 +86,7 @@ def find(url: str | Sequence[str], options: Mapping[str, Any] | None = None, use
     `options` are transport options, and `use_ssl` is `broker_use_ssl` or `redis_backend_use_ssl`.
     """
     options = options or {}
-    timeout_s, name = options.get("timeout", TIMEOUT_S), options.get("client_name") or "celery"
+    timeout_s, name = options.get("timeout") or TIMEOUT_S, options.get("client_name") or "celery"
     variables = frozenset(item for item in environ.items() if item[0].startswith("RAFTKV_"))
     parts = _parse_all(url)
     key = parts, timeout_s, name, tls_from(use_ssl), variables

@@ -9,6 +9,7 @@ from functools import partial, wraps
 from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult
 from celery.signals import worker_process_shutdown
@@ -22,6 +23,7 @@ from raftkv.errors import Compacted, RaftKVError
 from raftkv.integrations.celery import patience
 from raftkv.integrations.celery.address import without_password
 from raftkv.integrations.celery.chords import Chords
+from raftkv.integrations.celery.pieces import TOO_LARGE
 from raftkv.integrations.celery.result_leases import commit, put_or_reserve, shared_lease
 from raftkv.integrations.celery.result_options import find_backend
 from raftkv.integrations.celery.sender import flush
@@ -32,6 +34,7 @@ KEYS_MAX: Final = 1_000  # in one wait
 WAIT_S: Final = 20.0
 RESULTS_PER_S: Final = 2_000
 """How fast it reads results again that are not ready. One is returned at once, a thousand of them in groups."""
+TEXT_CHARACTERS_MAX: Final = 20_000  # of an error or a traceback that does not fit
 MISSED_STATES_MAX: Final = 100
 """So many states of a task that were replaced between two reads are fetched from the history for `on_message`."""
 
@@ -48,6 +51,22 @@ def _reading_until(deadline: Deadline) -> Iterator[None]:
         yield
     finally:
         _waiting.reset(token)
+
+
+def _shortened(meta: dict[str, Any]) -> dict[str, Any]:
+    """For a state that is too large: without the arguments of `result_extended`, and with a part of an error's text."""
+    shorter = meta | {name: None for name in ("args", "kwargs") if name in meta}
+    if isinstance(traceback := meta["traceback"], str) and len(traceback) > TEXT_CHARACTERS_MAX:
+        shorter["traceback"] = _cut(traceback)
+    error = meta["result"]
+    is_encoded_error = meta["status"] in states.EXCEPTION_STATES and isinstance(error, dict)
+    if is_encoded_error and len(text := " ".join(map(str, error["exc_message"]))) > TEXT_CHARACTERS_MAX:
+        shorter["result"] = {**error, "exc_message": [_cut(text)]}
+    return shorter
+
+
+def _cut(text: str) -> str:
+    return f"{text[:TEXT_CHARACTERS_MAX]} [cut: {len(text)} characters are too many for a result]"
 
 
 class Backend(Chords):
@@ -74,7 +93,7 @@ class Backend(Chords):
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         """For `result_backend_always_retry`. Writing a result again changes nothing."""
-        return isinstance(exc, CONNECTION_ERRORS) and not patience.is_stopping()
+        return isinstance(exc, CONNECTION_ERRORS) and not patience.must_give_up()
 
     def _encode(self, data: Any) -> Any:
         if self.encoder is json.dumps:
@@ -162,18 +181,28 @@ class Backend(Chords):
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        key, value = self._prefix + self.get_key_for_task(task_id), self.encode(meta)
         ttl_s = self.expires
         if state == states.FAILURE and (failure_ttl := self.app.conf.get("result_failure_expires")) is not None:
             ttl_s = self.prepare_expires(failure_ttl)
+        key = self._prefix + self.get_key_for_task(task_id)
         put = partial(put_or_reserve, self.kv) if state == states.SUCCESS else self._put_unless_succeeded
-        store = partial(self._expiring, ttl_s, partial(put, key, value))
-        # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
-        if self.kv._was_reached or patience.is_in_task():
-            self._patience.repeat("store the state of a task", store)
-        else:
-            store()
+        try:
+            self._store(partial(self._expiring, ttl_s, partial(put, key, self.encode(meta))), state)
+        except TOO_LARGE:
+            shorter = _shortened(meta)
+            self._store(partial(self._expiring, ttl_s, partial(put, key, self.encode(shorter))), state)
         return result
+
+    def _store(self, write: Callable[[], None], state: str) -> None:
+        # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
+        if not (self.kv._was_reached or patience.is_in_task()):
+            return write()
+        try:
+            self._patience.repeat("store the state of a task", write)
+        except SoftTimeLimitExceeded:
+            if state not in states.READY_STATES:
+                raise
+            self._patience.repeat("store the state of a task", write)  # the task itself has ended in time
 
     def _put_unless_succeeded(self, key: bytes, value: str | bytes, lease_id: int) -> None:
         """The next try of a task can succeed before its RETRY is stored, also between the read and the write here."""

@@ -10,6 +10,7 @@ from typing import Any, Callable, Final, Iterator
 
 from kombu.log import get_logger
 from kombu.transport import virtual
+from kombu.utils.encoding import ensure_bytes
 
 import raftkv
 from raftkv import Put, missing
@@ -83,7 +84,7 @@ def publish(
         put(pack(message))
     except pieces.TOO_LARGE:
         ttl_s = headers[BODY][1] if once is None else once.body_ttl_s
-        folder, body = transport.prefix + b"l/", message["body"].encode()
+        folder, body = transport.prefix + b"l/", ensure_bytes(message["body"])
         reference = pieces.Leases(kv, folder, ttl_s).use(partial(pieces.store, kv, folder, body))
         digest = reference.removeprefix(pieces.REFERENCE).decode()
         put(pack({**message, "body": "", "headers": {**headers, BODY: [digest, ttl_s]}}))
@@ -96,7 +97,7 @@ class Message(virtual.Message):
         if not payload.get("body") and BODY in (headers := payload.get("headers") or {}):
             transport, reference = channel.connection, pieces.REFERENCE + headers[BODY][0].encode()
             try:
-                payload = {**payload, "body": pieces.load(transport.kv, transport.prefix + b"l/", reference).decode()}
+                payload = {**payload, "body": pieces.load(transport.kv, transport.prefix + b"l/", reference)}
             except LookupError as error:  # Celery discards a message without a body
                 logger.error("Task %s has lost its arguments: %s. Raise result_chord_expires", headers["id"], error)
         super().__init__(payload, channel=channel, **options)

@@ -8,7 +8,7 @@ New keys of a chord get the lease of its `state`. Parts renew it, and those in `
 they were full. The last part sends the callback and deletes the keys.
 """
 
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from math import inf
 from operator import call
@@ -28,7 +28,17 @@ import raftkv
 from raftkv import Delete, Get, Lease, ModRevision, Put, Range, Value, missing
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.errors import Compacted, LeaseNotFound, LockLost, NoSpace, OutcomeUnknown, RaftKVError, TooManyKeys
+from raftkv.errors import (
+    Compacted,
+    LeaseNotFound,
+    LockLost,
+    NoSpace,
+    NotAcquired,
+    OutcomeUnknown,
+    RaftKVError,
+    TooManyKeys,
+    TooManyLeases,
+)
 from raftkv.integrations.celery import patience, pieces
 from raftkv.integrations.celery.callbacks import Once
 from raftkv.integrations.celery.result_leases import commit, put_or_reserve
@@ -174,14 +184,12 @@ class _Chord:
         self._results, self._added, self._pieces = (self._data + each for each in (b"results/", b"added/", b"pieces/"))
         self._counts = Get(self._size), *(Range(prefix=each, count_only=True) for each in (self._added, self._parts))
         self._full_leases = self._data + b"leases/"
-        self._is_cluster_full = False
 
     def _commit(self, conditions: list[Any], then: Iterable[Any], otherwise: Iterable[Any] = ()) -> Any:
         """A full cluster accepts the transaction from its reserve: a chord that ends frees its keys."""
         try:
             return self._kv.txn().if_(*conditions).then(*then).else_(*otherwise).commit()
         except NoSpace:
-            self._is_cluster_full = True
             adapter = blocking(self._kv)
             txn = adapter.txn().if_(*conditions).then(*then).else_(*otherwise)
             return run(reserve.commit(adapter, txn, ends_work=True))
@@ -279,8 +287,7 @@ class _Chord:
 
     def finish(self, callback: Any) -> None:
         """Send the callback or fail it, and delete the keys."""
-        # A part may run again elsewhere. A full cluster grants no lock, and then only the markers prevent a repetition.
-        with nullcontext() if self._is_cluster_full else self._kv.lock(self._lock):
+        with self._locked():
             if self.open() is None:
                 return
             answers: list[Any] = self._kv.txn().then(Get(self._state), *self._counts).commit().responses
@@ -310,6 +317,18 @@ class _Chord:
                     failure = error if is_final else ChordError(f"{step} error: {error!r}")
                     self._backend.chord_error_from_stack(signature, failure)
             self._backend._done_leases.use(partial(self._close, state))
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """A part may run again elsewhere. Without space or a lease for the lock, the markers prevent a repetition."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(self._kv.lock(self._lock, timeout=0))
+            except (NoSpace, TooManyLeases):
+                pass
+            except NotAcquired:
+                stack.enter_context(self._kv.lock(self._lock))
+            yield
 
     def _close(self, state: raftkv.KeyValue, done_lease_id: int) -> None:
         unfinished = ModRevision(self._state) == state.mod_revision

@@ -29,6 +29,7 @@ _WITHOUT_EFFECT: Final = {
     "priority_steps sep": "there are always ten priorities, and unlike with Redis 9 is first and 0 is last",
     "queue_order_strategy": "queues take turns; use priorities of tasks, or workers of their own for urgent queues",
     "fanout_prefix fanout_patterns": "broadcasts always stay within the prefix of the URL",
+    "credential_provider": "put the login into the URL, or into RAFTKV_USER and RAFTKV_PASSWORD",
     "polling_interval": "workers wait for messages without polling",
     "master_name min_other_sentinels sentinel_kwargs sentinel_fanout_compat": (
         "name all members in the URL, with commas between them"

@@ -1,7 +1,7 @@
 """How long a worker repeats a request that belongs to a task, while the cluster is away or full.
 
 Celery records a task as failed if its result cannot be stored or its successor cannot be sent. So these requests are
-repeated until they succeed, unless the application has set a limit or the worker shuts down.
+repeated until they succeed, unless the application has set a limit or the worker shuts down cold.
 kombu is also used without Celery, so this module imports Celery only in a worker.
 """
 
@@ -18,7 +18,8 @@ from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import AnswerDropped, NoSpace, RaftKVError, TooManyLeases
 
 SHUTDOWN_S: Final = 30.0
-"""How long a request is still repeated in a worker that shuts down."""
+"""How long a request is still repeated in a worker that shuts down, unless Celery waits for its task."""
+WARM, COLD = 1, 2
 NO_LIMIT: Final = float("inf")
 
 P = ParamSpec("P")
@@ -28,8 +29,8 @@ _stopping = mmap.mmap(-1, 1)
 """Celery does not tell the processes of a pool about a warm shutdown. They share this byte with their parent."""
 
 
-def _on_shutdown(**_: Any) -> None:
-    _stopping[0] = 1
+def _on_shutdown(how: str = "Warm", **_: Any) -> None:
+    _stopping[0] = max(_stopping[0], COLD if how == "Cold" else WARM)
 
 
 def watch_for_shutdown() -> None:
@@ -54,6 +55,11 @@ def is_in_task() -> bool:
     return task is not None and not task.request.is_eager
 
 
+def must_give_up() -> bool:
+    """Whether the worker shuts down, and does not wait for this thread. A warm shutdown waits for tasks."""
+    return _stopping[0] >= (COLD if is_in_task() else WARM)
+
+
 def can_repeat(error: BaseException) -> bool:
     """Whether a request that is safe to repeat can succeed later."""
     return isinstance(error, RaftKVError) and (is_temporary(error) or isinstance(error, AnswerDropped))
@@ -76,7 +82,7 @@ class Patience(NamedTuple):
     def repeat(self, what: str, attempt: Callable[[], T]) -> T:
         """Return what `attempt` returns. `what` it does, for the log.
 
-        Raises its last error at a limit. In a task of a worker that shuts down it raises Reject instead, so that Celery
+        Raises its last error at a limit. In a task at a cold shutdown it raises Reject instead, so that Celery
         records no failure, and a task with `acks_late` runs again.
         """
         begun, retries, log = clock.monotonic(), count(), None
@@ -87,7 +93,7 @@ class Patience(NamedTuple):
                 if not can_repeat(error):
                     raise
                 waited_s, pause_s = clock.monotonic() - begun, PAUSE_S
-                if is_stopping() and waited_s >= SHUTDOWN_S:
+                if must_give_up() and waited_s >= SHUTDOWN_S:
                     warn("the worker shuts down, and could not %s: %s", what, error)
                     if is_in_task():
                         from celery.exceptions import Reject

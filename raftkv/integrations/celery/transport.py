@@ -83,7 +83,13 @@ class Transport(virtual.Transport):
     @patience.for_messages
     def establish_connection(self) -> Any:
         # kombu tries other URLs only until `connect_timeout` has passed, so each one gets a share.
-        self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
+        try:
+            self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
+        except CONNECTION_ERRORS as error:
+            if patience.is_stopping() and not patience.is_in_task():
+                # kombu would connect for ever to send a heartbeat, and block the loop that ends the worker.
+                raise OperationalError(f"the worker shuts down, and the cluster is away: {error}") from error
+            raise
         return super().establish_connection()
 
     @cached_property

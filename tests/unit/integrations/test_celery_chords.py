@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from itertools import count
+from random import Random
 
 import pytest
 from celery import Celery, chord, group
@@ -11,7 +12,7 @@ from celery.exceptions import ChordError
 from kombu import pools
 
 from raftkv.common.limits import Limits
-from raftkv.errors import NoSpace, OutcomeUnknown, Unreachable
+from raftkv.errors import NoSpace, OutcomeUnknown, TooManyLeases, Unreachable
 from raftkv.integrations.celery import address, chords
 from raftkv.integrations.celery.messages import unpack
 from raftkv.integrations.celery.receiver import Delivery
@@ -77,6 +78,7 @@ class Shop:
         return messages
 
     def run(self, message):
+        message.accept = {message.content_type}
         args, kwargs, embedded = message.decode()
         headers = message.headers
         request = {**headers, **embedded, "args": args, "kwargs": kwargs, "delivery_info": message.delivery_info}
@@ -229,6 +231,26 @@ def test_a_chord_ends_on_a_full_cluster(shop):
         shop.run(message)
     assert shop.kv.count("celery/q/celery/") == 1
     assert [key.rpartition(b"/")[2] for key in shop.chord_keys()] == [b"state"]
+
+
+def test_a_chord_ends_when_its_user_gets_no_more_leases(shop, monkeypatch):
+    chord([shop.echo.s(0), shop.echo.s(1)])(shop.total.s())
+
+    def refuse(*arguments, **named):
+        raise TooManyLeases("the role has used up its leases")
+
+    monkeypatch.setattr(type(shop.kv), "lease", refuse)  # that of a lock; the others come from the reserve
+    assert shop.run_all() == [[0, 1]]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"task_serializer": "pickle"}, {"task_serializer": "msgpack"}, {"task_compression": "zlib"}]
+)
+def test_large_results_reach_the_callback_with_each_serializer(shop, settings):
+    shop.app.conf.update(settings)
+    texts = [Random(number).randbytes(400_000).hex() for number in range(3)]
+    chord([shop.echo.s(text) for text in texts])(shop.total.s())
+    assert shop.run_all() == [texts]
 
 
 def test_chords_share_a_lease(shop):

@@ -7,6 +7,9 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
+from celery.app.task import Context
+from celery.exceptions import SoftTimeLimitExceeded
+from kombu.exceptions import OperationalError
 
 pytest.importorskip("celery")
 
@@ -19,6 +22,7 @@ import raftkv
 from raftkv.client.process import clock
 from raftkv.common.limits import Limits
 from raftkv.integrations.celery import address, options, patience, result_leases
+from raftkv.integrations.celery.pieces import TOO_LARGE
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
@@ -227,10 +231,45 @@ def test_the_limits_of_the_application_hold(cluster, settings, attempts, error):
         app.backend.store_result("id", 1, "SUCCESS")
 
 
-def test_a_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
+def test_a_warm_shutdown_waits_until_the_result_is_stored(cluster, monkeypatch):
+    app = new_app()
+    monkeypatch.setattr(patience, "_stopping", bytearray([patience.WARM]))
+    after(300, cluster.reconnect, monkeypatch)
+    assert run_task(app, cluster.disconnect).state == "SUCCESS"
+
+
+def test_a_worker_that_shuts_down_does_not_connect_for_ever(cluster, monkeypatch):
+    monkeypatch.setattr(patience, "_stopping", bytearray([patience.WARM]))
+    cluster.disconnect()
+    with pytest.raises(OperationalError, match="shuts down"):
+        new_app().connection().ensure_connection(max_retries=1, interval_start=0)
+
+
+def test_a_soft_time_limit_does_not_fail_a_task_that_waits_to_store_its_result(cluster, monkeypatch):
+    def exceed():
+        cluster.reconnect()
+        raise SoftTimeLimitExceeded
+
+    after(40, exceed, monkeypatch)
+    assert run_task(new_app(), cluster.disconnect).state == "SUCCESS"
+
+
+def test_large_arguments_and_errors_are_shortened_so_that_the_state_is_stored(cluster):
+    app, large = new_app(result_extended=True), "x" * 2_000_000
+    request = Context(task="work", args=[large], kwargs={})
+    app.backend.mark_as_done("done", 1, request=request)
+    assert (app.AsyncResult("done").result, app.AsyncResult("done").name) == (1, "work")
+    app.backend.mark_as_failure("failed", KeyError(large), traceback=large, request=request)
+    with pytest.raises(KeyError, match="cut: 2000000 characters"):
+        app.AsyncResult("failed").get(timeout=1)
+    with pytest.raises(TOO_LARGE):
+        app.backend.mark_as_done("result", large)
+
+
+def test_a_cold_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
     app = new_app()
     monkeypatch.setattr(patience, "_stopping", bytearray(1))
-    after(100, patience._on_shutdown, monkeypatch)
+    after(100, lambda: patience._on_shutdown("Cold"), monkeypatch)
     with lasts(100, 160), pytest.raises(Reject) as rejected:
         run_task(app, cluster.disconnect)
     cluster.reconnect()
