@@ -416,5 +416,5 @@ with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
             each.stop()
         assert len(ids) == 10_020 == kv.count("effect/")
         assert {pair.version for pair in kv.scan("effect/")} == {1}
-        stored = [json.loads(pair.value) for pair in kv.scan("celery/r/celery-task-meta-")]
-        assert {each["task_id"] for each in stored} == set(ids) and {each["status"] for each in stored} == {"SUCCESS"}
+        stored = {pair.key.decode(): json.loads(pair.value)["status"] for pair in kv.scan("celery/r/celery-task-meta-")}
+        assert stored == {f"celery/r/celery-task-meta-{task_id}": "SUCCESS" for task_id in ids}

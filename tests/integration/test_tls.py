@@ -470,3 +470,18 @@ def test_a_member_joins_over_tls(town):
         "n4 to be a voter",
         deadline_s=40,
     )
+
+
+@pytest.mark.parametrize(
+    "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+)
+def test_green_threads_use_a_connection_again_after_a_pause(shared_town, patch):
+    program = f"""{patch}
+import time, raftkv
+with raftkv.Client({shared_town.endpoints!r}, tls=raftkv.Tls(*{shared_town.tls[:3]!r})) as kv:
+    kv.put("green", "x")
+    time.sleep(1.5)
+    print(kv.get("green"))
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=90, check=False)
+    assert ran.stdout == "b'x'\n", ran.stderr

@@ -25,6 +25,7 @@ from raftkv.integrations.celery.sender import PublishBatch, Write, sender_of
 
 BINDINGS_S: Final = 1.0
 """How long a process uses the bindings of an exchange before it reads them again."""
+BRIEF_S: Final = 0.25
 
 logger = get_logger(__name__)
 
@@ -111,6 +112,8 @@ class Channel(virtual.Channel):
     # Publishing.
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> Any:
+        if is_transient(message):
+            self._refresh_briefly(exchange)
         if exchange and exchange.endswith(".pidbox") and len(message["body"]) > BYTES_MAX:
             messages.compress(message)
             try:
@@ -235,16 +238,29 @@ class Channel(virtual.Channel):
     @patience.for_messages
     def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
         """The bindings of an exchange, of all processes."""
+        return self._table(exchange, None)
+
+    def _table(self, exchange: str, timeout_s: float | None) -> list[tuple[str, Any, str]]:
         table: list[tuple[str, Any, str]]
         read_at, table = self.connection.tables.get(exchange, (0.0, []))
         if monotonic() - read_at > BINDINGS_S:
             table, prefix = [], self._prefix(b"b", exchange)
-            for pair in self._kv.get_prefix(prefix):
+            for pair in self._kv.get_prefix(prefix, timeout=timeout_s):
                 queue, routing_key = (unquote(name.decode()) for name in pair.key[len(prefix) :].split(b"/"))
                 table.append(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, None))
                 self.connection.leases[queue] = pair.lease
             self.connection.tables[exchange] = monotonic(), table
         return table
+
+    def _refresh_briefly(self, exchange: str) -> None:
+        """Events are sent by the loop that ends tasks and the worker. In an outage they go by the last bindings."""
+        if (known := self.connection.tables.get(exchange)) is not None:
+            try:
+                self._table(exchange, BRIEF_S)
+            except errors.RaftKVError as error:
+                if not patience.can_repeat(error):
+                    raise
+                self.connection.tables[exchange] = monotonic(), known[1]
 
     def _has_bindings(self, exchange: str) -> bool:
         if not self.connection.tables.get(exchange, (0.0, []))[1]:

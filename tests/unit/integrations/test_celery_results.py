@@ -21,7 +21,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 import raftkv
 from raftkv.client.process import clock
 from raftkv.common.limits import Limits
-from raftkv.integrations.celery import address, options, patience, result_leases
+from raftkv.integrations.celery import address, channel, options, patience, result_leases
 from raftkv.integrations.celery.pieces import TOO_LARGE
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
@@ -243,6 +243,17 @@ def test_a_worker_that_shuts_down_does_not_connect_for_ever(cluster, monkeypatch
     cluster.disconnect()
     with pytest.raises(OperationalError, match="shuts down"):
         new_app().connection().ensure_connection(max_retries=1, interval_start=0)
+
+
+def test_events_do_not_hold_up_a_worker_in_an_outage(cluster, monkeypatch):
+    monkeypatch.setattr(channel, "monotonic", lambda: clock.monotonic() + 10)
+    with new_app().events.default_dispatcher() as dispatcher:
+        dispatcher.send("worker-heartbeat")
+        cluster.disconnect()
+        cluster.advance(2)
+        with lasts(0.1, 1):
+            dispatcher.send("worker-heartbeat")
+        cluster.reconnect()
 
 
 def test_a_soft_time_limit_does_not_fail_a_task_that_waits_to_store_its_result(cluster, monkeypatch):
