@@ -59,6 +59,17 @@ def adopt(connection: Any) -> None:
             hidden.url = url
 
 
+def hosts_of_all_urls(connection: Any) -> str:
+    """The hosts of its URLs if these differ in nothing else, and so name members of one cluster. Otherwise empty."""
+    texts = [url.url.strip() for url in connection.alt]
+    if len(texts) < 2 or not _is_ours(texts[0]) or not all(_is_ours(text) or "://" not in text for text in texts):
+        return ""
+    first = parse(texts[0])
+    urls = [parse(text) if "://" in text else first._replace(hosts=text) for text in texts]
+    is_one_cluster = all(url._replace(hosts=first.hosts) == first for url in urls)
+    return ",".join(url.hosts for url in urls) if is_one_cluster else ""
+
+
 def allow_mingle_and_gossip() -> None:
     """A worker asks for the transport just before it looks into these tables. Other programs do not load them."""
     for module, step in (("mingle", "Mingle"), ("gossip", "Gossip")):

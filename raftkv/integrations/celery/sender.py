@@ -21,6 +21,7 @@ from raftkv.integrations.celery.receiver import BYTES_MAX
 UNCONFIRMED_MAX: Final = 1_000
 WRITES_MAX: Final = 100  # in one transaction
 FLUSH_S: Final = 30.0
+LOG_EVERY_S: Final = 10.0
 
 logger = get_logger(__name__)
 
@@ -45,6 +46,8 @@ class Sender:
         self._lock = threading.Lock()
         self._writes: deque[tuple[Write, Future[None]]] = deque()
         self._is_running = False
+        self._unlogged = 0
+        self._logged_at = float("-inf")
 
     def send(self, write: Write) -> "Future[None]":
         """Waits only while too many writes are on their way."""
@@ -65,6 +68,9 @@ class Sender:
             taken += 1
         for _ in range(taken):
             self._places.release()
+        if self._unlogged:
+            logger.error("%d more messages may not be sent", self._unlogged)
+            self._unlogged = 0
 
     async def _run(self, kv: raftkv.AsyncClient) -> None:
         while True:
@@ -94,13 +100,20 @@ class Sender:
                 self._places.release()
                 future.set_exception(error)
             if not isinstance(error, LeaseNotFound):  # a queue that has ended with its consumer
-                logger.error("%d messages or results may not be written: %s", len(writes), error)
+                self._log_failure(writes[0][0].key, len(writes), error)
             if not isinstance(error, Exception):
                 raise
         else:
             for _, future in writes:
                 self._places.release()
                 future.set_result(None)
+
+    def _log_failure(self, key: bytes, count: int, error: BaseException) -> None:
+        """On a full cluster each event of a worker fails, so they are counted."""
+        self._unlogged += count
+        if monotonic() >= self._logged_at + LOG_EVERY_S:
+            logger.error("%d messages may not be sent, the last as %r: %s", self._unlogged, key, error)
+            self._unlogged, self._logged_at = 0, monotonic()
 
 
 _senders: dict[tuple[raftkv.Client, int], Sender] = {}

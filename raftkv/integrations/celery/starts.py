@@ -54,7 +54,8 @@ def _apply(
     if confirms is None:
         confirms = bool(message.delivery_info.get("redelivered"))
     if confirms and not request.task.acks_late:
-        target = partial(_start_once, message.headers["raftkv_token"][0], target)
+        hostname = message.channel.connection.client.hostname
+        target = partial(_start_once, hostname, message.headers["raftkv_token"][0], target)
         options["accept_callback"] = partial(_accept, puller, message.delivery_tag, accept)
     if is_in_process:
         # Celery would leave them to its event loop, which the next task may block.
@@ -74,9 +75,9 @@ def _start_settled(puller: Puller, trace: Callable[..., Any], *args: Any) -> Any
     return trace(*args)
 
 
-def _start_once(key: str, trace: Callable[..., Any], name: str, task_id: str, *args: Any) -> Any:
+def _start_once(hostname: str, key: str, trace: Callable[..., Any], name: str, task_id: str, *args: Any) -> Any:
     try:
-        was_held = _client_of(current_app._get_current_object()).delete(key, timeout=OUTAGE_S)
+        was_held = _client_of(current_app._get_current_object(), hostname).delete(key, timeout=OUTAGE_S)
     except RaftKVError as error:
         logger.error("%s[%s] is not started, because it could not be acknowledged: %s", name, task_id, error)
     else:
@@ -90,6 +91,11 @@ def _start_once(key: str, trace: Callable[..., Any], name: str, task_id: str, *a
 
 
 @cache
-def _client_of(app: Any) -> "Client":
-    client: Client = app.connection_for_read().transport.kv
+def _client_of(app: Any, hostname: str) -> "Client":
+    """That of the URL to which the worker has failed over."""
+    connection = app.connection_for_read()
+    for url in list(connection.alt):
+        if connection.hostname != hostname:
+            connection.switch(url)
+    client: Client = connection.transport.kv
     return client

@@ -58,7 +58,11 @@ class Transport(virtual.Transport):
         hooks.allow_mingle_and_gossip()
         patience.watch_for_shutdown()
         check_options("broker_transport_options", client.transport_options)
-        self.kv, self.prefix = find_broker(self._with_login(client.hostname), client.transport_options, client.ssl)
+        # kombu fails over only while it connects. A client that has all members does so in each request.
+        url, hosts = parse(self._with_login(client.hostname)), hooks.hosts_of_all_urls(client)
+        self._alternatives = 1 if hosts else max(len(client.alt), 1)
+        url = url._replace(hosts=hosts or url.hosts)
+        self.kv, self.prefix = find_broker(str(url), client.transport_options, client.ssl)
         self.queues: set[str] = set()
         """Those that this connection has declared."""
         self.fanout_exchanges: dict[str, str] = {}
@@ -80,11 +84,11 @@ class Transport(virtual.Transport):
         user, password = (quote(text or "", safe="") for text in (self.client.userid, self.client.password))
         return str(parse(url)._replace(login=f"{user}:{password}" if password else user))
 
-    @patience.for_messages
     def establish_connection(self) -> Any:
-        # kombu tries other URLs only until `connect_timeout` has passed, so each one gets a share.
+        # kombu tries other URLs only after an error, and until `connect_timeout` has passed, so each one gets a share.
+        ping = self.kv.ping if self._alternatives > 1 else patience.for_messages(self.kv.ping)
         try:
-            self.kv.ping(timeout=(self.client.connect_timeout or 0) / max(len(self.client.alt), 1) or None)
+            ping(timeout=(self.client.connect_timeout or 0) / self._alternatives or None)
         except CONNECTION_ERRORS as error:
             if patience.is_stopping() and not patience.is_in_task():
                 # kombu would connect for ever to send a heartbeat, and block the loop that ends the worker.

@@ -14,7 +14,7 @@ from kombu.utils.url import maybe_sanitize_url
 
 from raftkv import Tls
 from raftkv.errors import ConfigError
-from raftkv.integrations.celery import options
+from raftkv.integrations.celery import options, starts
 from raftkv.integrations.celery.address import find
 
 
@@ -36,11 +36,21 @@ def test_a_failover_keeps_all_parts_of_its_url(form: Any, scheme: str) -> None:
             connection.maybe_switch_next()
 
 
-def test_a_failover_to_a_bare_address_keeps_login_and_prefix() -> None:
-    connection = Connection("raftkv://me:pw@n1:1/shop;n2:2")
-    assert target(connection)[0] == ("n1:1",)
-    connection.maybe_switch_next()
-    assert target(connection) == (("n2:2",), ("me", "pw"), b"shop/", False)
+@pytest.mark.parametrize("second", ["n2:2", "raftkv://me:pw@n2:2/shop"])
+def test_urls_that_differ_only_in_their_hosts_have_one_client(second: str) -> None:
+    connection = Connection(f"raftkv://me:pw@n1:1/shop;{second}")
+    for _ in range(3):
+        assert target(connection) == target(connection.clone()) == (("n1:1", "n2:2"), ("me", "pw"), b"shop/", False)
+        connection.maybe_switch_next()
+
+
+def test_a_task_is_acknowledged_where_the_worker_has_failed_over_to() -> None:
+    app = Celery(broker="raftkv://me:a@n1:1/shop;raftkv://you:b@n2:2/other", set_as_current=False)
+    connection = app.connection_for_read()
+    for _ in range(3):
+        assert starts._client_of(app, connection.hostname) is connection.transport.kv
+        connection.maybe_switch_next()
+    assert starts._client_of(app, "raftkv://n2:2/other").endpoints == ("n2:2",)
 
 
 def test_other_brokers_fail_over_as_before() -> None:
