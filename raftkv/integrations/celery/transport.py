@@ -1,6 +1,6 @@
 """The broker for Celery, as a transport of kombu. channel.py routes messages, and receiver.py takes them."""
 
-from functools import cached_property
+from functools import cached_property, partial
 from queue import Empty
 from typing import Any, Final
 from urllib.parse import quote
@@ -60,9 +60,10 @@ class Transport(virtual.Transport):
         check_options("broker_transport_options", client.transport_options)
         # kombu fails over only while it connects. A client that has all members does so in each request.
         url, hosts = parse(self._with_login(client.hostname)), hooks.hosts_of_all_urls(client)
-        self._alternatives = 1 if hosts else max(len(client.alt), 1)
-        url = url._replace(hosts=hosts or url.hosts)
-        self.kv, self.prefix = find_broker(str(url), client.transport_options, client.ssl)
+        find = partial(find_broker, options=client.transport_options, use_ssl=client.ssl)
+        self._kv_of_url = find(str(url)).kv
+        self.kv, self.prefix = find(str(url._replace(hosts=hosts or url.hosts)))
+        self._has_one_cluster = bool(hosts) or len(client.alt) < 2
         self.queues: set[str] = set()
         """Those that this connection has declared."""
         self.fanout_exchanges: dict[str, str] = {}
@@ -85,10 +86,12 @@ class Transport(virtual.Transport):
         return str(parse(url)._replace(login=f"{user}:{password}" if password else user))
 
     def establish_connection(self) -> Any:
-        # kombu tries other URLs only after an error, and until `connect_timeout` has passed, so each one gets a share.
-        ping = self.kv.ping if self._alternatives > 1 else patience.for_messages(self.kv.ping)
+        timeout_s = self.client.connect_timeout or 0
         try:
-            ping(timeout=(self.client.connect_timeout or 0) / self._alternatives or None)
+            if self._has_one_cluster and patience.is_in_task():
+                patience.for_messages(self.kv.ping)(timeout=timeout_s or None)
+            else:  # kombu tries other URLs after an error, until `connect_timeout` has passed, so each one gets a share
+                self._kv_of_url.ping(timeout=timeout_s / max(len(self.client.alt), 1) or None)
         except CONNECTION_ERRORS as error:
             if patience.is_stopping() and not patience.is_in_task():
                 # kombu would connect for ever to send a heartbeat, and block the loop that ends the worker.
