@@ -13,6 +13,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import threading
 import time
 import traceback
 from itertools import zip_longest
@@ -85,9 +86,12 @@ class Site:
 
 
 class HostProcess:
-    """A process on a host, and all that it starts. Without a namespace it is on this machine's loopback interface."""
+    """A process on a host, and all that it starts. Without a namespace it is on the caller's loopback interface."""
 
     def __init__(self, namespace, log, words, environment):
+        # The fork server stays in the namespace of the first test that used it, so each process names its own.
+        environment = {"GLOO_SOCKET_IFNAME": "eth0" if namespace else "lo", **environment}
+        namespace = namespace or f"/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net"
         self.args = words = [*map(str, words)]
         self.log = str(log)
         log.touch()
@@ -125,7 +129,7 @@ def _run(namespace, log, words, environment):
     os.close(forkserver._forkserver._forkserver_alive_fd)  # the fork server ends with the tests, not with this process
     die_with_parent()
     os.setsid()
-    if namespace is not None:
+    if not os.path.samefile(namespace, "/proc/self/ns/net"):  # to enter one needs rights, even if it is the same
         enter_namespace(namespace)
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
@@ -134,8 +138,7 @@ def _run(namespace, log, words, environment):
     faulthandler.register(signal.SIGUSR1, file=2)
     if "CLOCK_OFFSET_S" in environment:
         _move_clock(float(environment["CLOCK_OFFSET_S"]))
-    interface = "lo" if namespace is None else "eth0"
-    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=interface, TORCH_CPP_LOG_LEVEL="ERROR", **environment)
+    os.environ.update(OMP_NUM_THREADS="1", TORCH_CPP_LOG_LEVEL="ERROR", **environment)
     sys.argv = list(words)
     code = 0
     try:
