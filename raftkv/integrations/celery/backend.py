@@ -9,7 +9,6 @@ from functools import partial, wraps
 from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
-from celery.exceptions import SoftTimeLimitExceeded
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult
 from celery.signals import worker_process_shutdown
@@ -195,14 +194,10 @@ class Backend(Chords):
 
     def _store(self, write: Callable[[], None], state: str) -> None:
         # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
-        if not (self.kv._was_reached or patience.is_in_task()):
-            return write()
-        try:
-            self._patience.repeat("store the state of a task", write)
-        except SoftTimeLimitExceeded:
-            if state not in states.READY_STATES:
-                raise
-            self._patience.repeat("store the state of a task", write)  # the task itself has ended in time
+        if self.kv._was_reached or patience.is_in_task():
+            self._patience.repeat("store the state of a task", write, before_task=state == states.STARTED)
+        else:
+            write()
 
     def _put_unless_succeeded(self, key: bytes, value: str | bytes, lease_id: int) -> None:
         """The next try of a task can succeed before its RETRY is stored, also between the read and the write here."""

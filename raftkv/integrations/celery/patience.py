@@ -9,6 +9,7 @@ import mmap
 import sys
 from functools import partial, wraps
 from itertools import count
+from traceback import walk_stack
 from typing import Any, Callable, Final, Mapping, NamedTuple, ParamSpec, TypeVar
 
 from raftkv.client.process import clock
@@ -55,6 +56,20 @@ def is_in_task() -> bool:
     return task is not None and not task.request.is_eager
 
 
+def _is_in_body_of_task() -> bool:
+    """Whether the task's own function has called us. Celery has no signal for the moment in which it returns."""
+    code = getattr(_current_task().run, "__code__", None)
+    return code is None or any(frame.f_code is code for frame, _ in walk_stack(sys._getframe()))
+
+
+def _is_soft_limit_of_ended_task(error: Exception) -> bool:
+    if not is_in_task():
+        return False
+    from celery.exceptions import SoftTimeLimitExceeded
+
+    return isinstance(error, SoftTimeLimitExceeded) and not _is_in_body_of_task()
+
+
 def must_give_up() -> bool:
     """Whether the worker shuts down, and does not wait for this thread. A warm shutdown waits for tasks."""
     return _stopping[0] >= (COLD if is_in_task() else WARM)
@@ -79,12 +94,21 @@ class Patience(NamedTuple):
         """By a `retry_policy`."""
         return cls(**{name: policy[name] for name in cls._fields if policy.get(name) is not None})
 
-    def repeat(self, what: str, attempt: Callable[[], T]) -> T:
+    def repeat(self, what: str, attempt: Callable[[], T], *, before_task: bool = False) -> T:
         """Return what `attempt` returns. `what` it does, for the log.
 
         Raises its last error at a limit. In a task at a cold shutdown it raises Reject instead, so that Celery
-        records no failure, and a task with `acks_late` runs again.
+        records no failure, and a task with `acks_late` runs again. A soft time limit ends the wait only while the
+        task's function runs, or `before_task` begins: a task that has returned in time keeps its result and successors.
         """
+        try:
+            return self._repeat(what, attempt)
+        except Exception as error:
+            if before_task or not _is_soft_limit_of_ended_task(error):
+                raise
+        return self._repeat(what, attempt)  # the limit is raised only once
+
+    def _repeat(self, what: str, attempt: Callable[[], T]) -> T:
         begun, retries, log = clock.monotonic(), count(), None
         while True:
             try:

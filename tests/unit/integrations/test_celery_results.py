@@ -256,13 +256,44 @@ def test_events_do_not_hold_up_a_worker_in_an_outage(cluster, monkeypatch):
         cluster.reconnect()
 
 
-def test_a_soft_time_limit_does_not_fail_a_task_that_waits_to_store_its_result(cluster, monkeypatch):
+@pytest.fixture
+def soft_limit(cluster, monkeypatch):
+    """It is exceeded after 40 s, and the cluster is back at the same time."""
+
     def exceed():
         cluster.reconnect()
         raise SoftTimeLimitExceeded
 
     after(40, exceed, monkeypatch)
-    assert run_task(new_app(), cluster.disconnect).state == "SUCCESS"
+
+
+@pytest.mark.parametrize("has_sent_before", [0, 1])
+@pytest.mark.parametrize("successor", [None, "chain", "callbacks"])
+def test_a_soft_time_limit_does_not_fail_a_task_that_has_returned(cluster, soft_limit, successor, has_sent_before):
+    app = new_app()
+    if has_sent_before:
+        app.send_task("earlier")
+    request = {successor: [app.signature("next")]} if successor else {}
+    assert run_task(app, cluster.disconnect, **request).state == "SUCCESS"
+    assert app.backend.kv.count("celery/q/") == len(request) + has_sent_before
+
+
+def test_a_soft_time_limit_ends_a_wait_of_the_task_itself(cluster, soft_limit):
+    app = new_app()
+
+    def send_in_an_outage():
+        cluster.disconnect()
+        app.send_task("next")
+
+    assert isinstance(run_task(app, send_in_an_outage).result, SoftTimeLimitExceeded)
+
+
+def test_a_task_does_not_begin_after_its_soft_time_limit(cluster, soft_limit):
+    app, begun = new_app(task_track_started=True), []
+    cluster.disconnect()
+    with pytest.warns(RuntimeWarning, match="outside body: SoftTimeLimitExceeded"):
+        run_task(app, lambda: begun.append(True))
+    assert not begun
 
 
 def test_large_arguments_and_errors_are_shortened_so_that_the_state_is_stored(cluster):
