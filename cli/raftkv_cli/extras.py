@@ -28,6 +28,8 @@ def names_missing_package(command: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] == "google":
+            raise missing_extra(command, "protobuf") from None
         if error.name not in SERVER_MODULES:
             raise
         raise missing_extra(command, error.name) from None

@@ -36,7 +36,9 @@ SINCE: Final[dict[int, Version]] = {
 FIRST_FORMAT: Final = 1
 TEAMS_FORMAT: Final = 2
 """Since 0.3.2: limits can change, roles have quotas, and pools separate their tenants."""
-NEWEST_FORMAT: Final = TEAMS_FORMAT
+BCRYPT_FORMAT: Final = 3
+"""Since 0.3.3: a password may be a bcrypt hash. Only a restore of etcd's users gives a store this format."""
+NEWEST_FORMAT: Final = BCRYPT_FORMAT
 
 _NUMBERS: Final = re.compile(r"(\d+)(?:\.(\d+))?(?:\.(\d+))?")
 

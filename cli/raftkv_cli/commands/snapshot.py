@@ -7,9 +7,10 @@ raftkv[server].
 import os
 import sys
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
 from time import monotonic
-from typing import Any, Callable, Mapping, Self
+from typing import TYPE_CHECKING, Any, Callable, Mapping, Self
 
 from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
@@ -19,6 +20,10 @@ from raftkv_cli.extras import names_missing_package
 from raftkv_cli.output import is_terminal, write_bytes, write_message
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
 
+if TYPE_CHECKING:
+    from raftkv.server.storage.etcd_file.contents import EtcdContents
+
+QUOTA_SHARE_NOTED = 0.8
 CONNECTION_LIFETIME_SECONDS = 7 * 86_400
 BARE_SECONDS_MIN = 3600
 PROGRESS_SECONDS = 0.25
@@ -137,9 +142,15 @@ class ProgressLine:
 
 
 def status(call: Call) -> None:
+    from raftkv.server.storage.restore_sources import open_etcd_file
     from raftkv.server.store.backup import inspect
 
-    info = inspect(existing_file(call.arguments["FILE"]))
+    path = existing_file(call.arguments["FILE"])
+    with open_etcd_file(Path(path)) as etcd:
+        if etcd is not None:
+            show_etcd_file(call, etcd)
+            return
+    info = inspect(path)
     if not info.has_checksum:
         write_message(call.verb, NO_CHECKSUM)
     document: dict[str, Any] = {
@@ -156,8 +167,27 @@ def status(call: Call) -> None:
     call.show(document, table=(("what", "value"), {**document, "members": " ".join(info.members)}.items()))
 
 
+def show_etcd_file(call: Call, etcd: "EtcdContents") -> None:
+    for note in (*([] if etcd.file.has_checksum else [NO_CHECKSUM]), *etcd.notes):
+        write_message(call.verb, note)
+    document: dict[str, Any] = {
+        "written_by": "etcd",
+        "revision": etcd.revision,
+        "events": etcd.events_count,
+        "size_bytes": etcd.file.size_bytes,
+        "index": etcd.index,
+        "compact_revision": etcd.compact_revision,
+        "leases": len(etcd.leases),
+        "users": len(etcd.auth.users),
+        "auth_enabled": etcd.auth.enabled,
+        "members": etcd.members,
+        "sha256": etcd.file.sha256,
+    }
+    call.show(document, table=(("what", "value"), {**document, "members": " ".join(etcd.members)}.items()))
+
+
 def restore(call: Call) -> None:
-    from raftkv.common.limits import DEFAULT_LIMITS
+    from raftkv.common.limits import DEFAULT_LIMITS, show_limit
     from raftkv.server.config.config import limits_in
     from raftkv.server.storage.recovery import restore as restore_backup
     from raftkv.wire.names import NAME_RULE, is_name
@@ -167,6 +197,7 @@ def restore(call: Call) -> None:
         raise UsageError(f"snapshot restore needs {' and '.join(missing)}")
     if not is_name(call.text("--name")):
         raise UsageError(f"--name {call.text('--name')!r} {NAME_RULE}")
+    configured = limits_in(os.environ)
     done = restore_backup(
         Path(existing_file(call.arguments["FILE"])),
         Path(call.text("--data-dir")).absolute(),
@@ -175,10 +206,18 @@ def restore(call: Call) -> None:
         limits=DEFAULT_LIMITS,
         keep_users=not call.flag("--without-users"),
         replaces=call.flag("--replace"),
-        at_least=limits_in(os.environ),
+        at_least=configured,
+        raises_revision=call.flag("--raise-revision"),
     )
-    if not done.is_verified:
-        write_message(call.verb, NO_CHECKSUM)
+    for note in (*([] if done.is_verified else [NO_CHECKSUM]), *done.notes):
+        write_message(call.verb, note)
+    quota_bytes = configured.get("quota_bytes", DEFAULT_LIMITS.quota_bytes)
+    if done.size_bytes > QUOTA_SHARE_NOTED * quota_bytes:
+        write_message(
+            call.verb,
+            f"the store has {size_text(done.size_bytes)}, and a member refuses writes above its quota_bytes: unless "
+            f"that is higher than {size_text(quota_bytes)} already, raise it on all members before they start",
+        )
     member, data_dir = done.membership, call.text("--data-dir")
     document = {
         "name": member.name,
@@ -188,11 +227,16 @@ def restore(call: Call) -> None:
         "revision": done.revision,
         "data_dir": data_dir,
         "backup": str(done.backup) if done.backup else None,
+        "limits_raised": dict(done.limits_raised),
     }
     serve = f"raftkv serve --name {member.name} --data-dir {data_dir} --cluster-name {member.cluster_name} ..."
     lines = [f"{member.name} is a new cluster {member.cluster_name!r} at revision {done.revision}: {serve}"]
-    if done.source_cluster != member.cluster_name:
+    if done.source_cluster is None and not call.flag("--raise-revision"):
+        lines.append("It goes on at etcd's revision. If etcd had writes after this file, use --raise-revision")
+    elif done.source_cluster not in (None, member.cluster_name):
         lines.append(f"The backup is of another cluster, {done.source_cluster!r}")
+    if done.limits_raised:
+        lines.append(f"Limits were raised to fit the data: {' '.join(starmap(show_limit, done.limits_raised.items()))}")
     if done.backup:
         lines.append(f"The old data is in {done.backup}")
     call.show(document, lines)
@@ -216,7 +260,7 @@ def keeping_time(text: str) -> float:
 
 ACTION_OF_OPTION = {
     **dict.fromkeys(("--keep", "--stale"), "save"),
-    **dict.fromkeys(("--data-dir", "--replace", "--name", "--without-users"), "restore"),
+    **dict.fromkeys(("--data-dir", "--replace", "--name", "--without-users", "--raise-revision"), "restore"),
 }
 ACTIONS = {"save": save, "status": status, "restore": restore}
 
@@ -227,7 +271,10 @@ VERB = Verb(
         "member a quorum confirms to be current. status FILE verifies a saved file and describes its content.\n"
         "restore FILE creates a data directory for a new cluster with one member; others can then --join it. "
         "The revision is raised\n"
-        "by 10^9, so that fencing tokens of the old cluster are not valid in the new one."
+        "by 10^9, so that fencing tokens of the old cluster are not valid in the new one.\n"
+        "status and restore also read a snapshot of etcd, or member/snap/db of a stopped etcd. "
+        "Its revision, history,\n"
+        "leases and users are kept."
     ),
     run=run,
     arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"), Argument("FILE", "the backup file")),
@@ -238,6 +285,7 @@ VERB = Verb(
         Option("--replace", "restore: the directory may have a member's data; it is kept aside"),
         Option("--name", "restore: name of the member that will use the directory", "NAME"),
         Option("--without-users", "restore: leave out users and roles, and disable authentication"),
+        Option("--raise-revision", "restore, from etcd: the file lacks etcd's last writes, so treat it as a backup"),
     ),
     examples=(
         ("raftkv snapshot save backup.rkv --endpoints n1:2379", "saves all data, from n1"),
@@ -248,5 +296,6 @@ VERB = Verb(
             "raftkv snapshot restore old.rkv --data-dir DIR --name n1 --cluster-name prod",
             "creates a new cluster from it",
         ),
+        ("raftkv snapshot restore etcd.db --data-dir DIR --name n1", "creates one with the data of etcd"),
     ),
 )

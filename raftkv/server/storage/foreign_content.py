@@ -64,9 +64,9 @@ def check_no_foreign_content(path: Path) -> None:
     if etcd := next(filter(None, map(_etcd_data_in, foreign)), None):
         raise ConfigError(
             printable(
-                f"the data directory {path} has the data of etcd ({etcd.relative_to(path)}/), which raftkv cannot read"
+                f"the data directory {path} has the data of etcd ({etcd.relative_to(path)}/), on which raftkv does not "
+                f"run; convert it into another --data-dir with `raftkv snapshot restore {etcd / 'snap' / 'db'}`"
             )
-            + "; choose another --data-dir, and copy keys and values from a running etcd with `etcdctl make-mirror`"
         )
     if foreign:
         names = [entry.name for entry in foreign[:NAMES_SHOWN_MAX]]

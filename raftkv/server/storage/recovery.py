@@ -9,9 +9,9 @@ be used (`keep_log`). The new data is built inside of the old directory and take
 import contextlib
 import secrets
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, Iterator, Mapping
+from typing import Final, Iterator, Mapping, Sequence
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.common.units import Index, Revision, Term
@@ -28,7 +28,7 @@ from raftkv.server.storage.replacement import (
     check_replaceable,
     give_to_owner,
 )
-from raftkv.server.store.backup import BackupInfo, extract, inspect
+from raftkv.server.storage.restore_sources import Source, open_source
 from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
@@ -78,8 +78,11 @@ class Recovery:
     revision: Revision
     applied_index: Index
     backup: Path | None
-    source_cluster: str  # name of the cluster that the data is from
+    source_cluster: str | None  # name of the cluster that the data is from; None for etcd
     is_verified: bool = True  # False for a backup without a checksum
+    limits_raised: Mapping[str, int] = field(default_factory=dict)  # so that the data of etcd fits
+    notes: Sequence[str] = ()  # what the operator should know about the data
+    size_bytes: int = 0  # of the restored store, as its quota counts it
 
 
 def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
@@ -339,18 +342,27 @@ def restore(
     keep_users: bool = True,
     replaces: bool = False,
     at_least: Mapping[str, int] | None = None,
+    raises_revision: bool = False,
 ) -> Recovery:
     """Create a data directory from a backup, for a new cluster of one member. `cluster_name` None: as in the backup.
 
     With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for
     a directory that is not empty, NoSpace. The cluster has the limits of the backup; `at_least` raises some, or
     InvalidRequest says why not.
+
+    A file of etcd keeps its revision and history, unless `raises_revision`, and the cluster gets limits that fit it.
     """
     if path.exists() and not replaces and not _has_no_member(path):
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
-    info = inspect(str(backup))
-    with contextlib.closing(DataDirectory(path)):
-        recovery = _extract(backup, path, info, name, cluster_name, limits, keep_users, at_least)
+    # The file is verified first, so one that is refused leaves no directory behind.
+    with open_source(backup, limits, with_users=keep_users) as source, contextlib.closing(DataDirectory(path)):
+        node_id = secrets.randbits(63) or 1
+        cluster = cluster_name or source.cluster_name
+        new = Membership(cluster, name, node_id, secrets.randbits(62) or 1, {name: ""}, ids={name: node_id})
+        keeps_revision = source.is_etcd and not raises_revision
+        with _building(path) as fresh:
+            recovery = _extract(source, fresh, new, limits, keep_users, at_least or {}, keeps_revision)
+            audit_notes.leave(path, fresh.path, "restore", backup, revision=recovery.revision, keep_users=keep_users)
         return replace(recovery, backup=begin_replacement(path))
 
 
@@ -361,33 +373,36 @@ def _has_no_member(path: Path) -> bool:
 
 
 def _extract(
-    backup: Path,
-    path: Path,
-    info: BackupInfo,
-    name: str,
-    cluster_name: str | None,
+    source: Source,
+    fresh: DataDirectory,
+    new: Membership,
     limits: Limits,
     keep_users: bool,
-    at_least: Mapping[str, int] | None,
+    at_least: Mapping[str, int],
+    keeps_revision: bool,
 ) -> Recovery:
-    with _building(path) as fresh:
-        extract(str(backup), str(fresh.store_file))
-        node_id = secrets.randbits(63) or 1
-        cluster = cluster_name or info.cluster_name
-        new = Membership(cluster, name, node_id, secrets.randbits(62) or 1, {name: ""}, ids={name: node_id})
-        keyspace = LmdbKeyspace.open(str(fresh.store_file), limits)
-        try:
-            store = Store.open(keyspace, limits)
-            index, term = store.applied_index, store.applied_term
-            _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users, at_least=at_least)
-            revision = Store.open(keyspace, limits).revision
-        finally:
-            keyspace.close()
-        start = SnapshotMeta(index, term, Configuration(frozenset({node_id})))
-        _begin_log(fresh, new, term, start, limits)
-        save_membership(fresh.path, new)
-        audit_notes.leave(path, fresh.path, "restore", backup, revision=revision, keep_users=keep_users)
-    return Recovery(new, revision, index, None, info.cluster_name, info.has_checksum)
+    raised = {name: max(needed, at_least.get(name, 0)) for name, needed in source.limits_needed.items()}
+    source.write_store(fresh.store_file)
+    with contextlib.closing(LmdbKeyspace.open(str(fresh.store_file), limits)) as keyspace:
+        _reset_to_new_cluster(
+            keyspace, new, limits, keep_users=keep_users, at_least={**at_least, **raised}, keeps_revision=keeps_revision
+        )
+        store = Store.open(keyspace, limits)
+        size_bytes = store.db_size_in_use_bytes
+    start = SnapshotMeta(store.applied_index, store.applied_term, Configuration(frozenset({new.node_id})))
+    _begin_log(fresh, new, store.applied_term, start, limits)
+    save_membership(fresh.path, new)
+    return Recovery(
+        new,
+        store.revision,
+        store.applied_index,
+        backup=None,
+        source_cluster=None if source.is_etcd else source.cluster_name,
+        is_verified=source.has_checksum,
+        limits_raised=raised,
+        notes=source.notes,
+        size_bytes=size_bytes,
+    )
 
 
 def _reset_to_new_cluster(
@@ -397,6 +412,7 @@ def _reset_to_new_cluster(
     *,
     keep_users: bool,
     at_least: Mapping[str, int] | None = None,
+    keeps_revision: bool = False,
 ) -> None:
     reset_to_new_cluster(
         keyspace,
@@ -408,4 +424,5 @@ def _reset_to_new_cluster(
         address=new.initial_cluster[new.name],
         keep_users=keep_users,
         at_least=at_least,
+        keeps_revision=keeps_revision,
     )

@@ -15,12 +15,11 @@ import fcntl
 import hashlib
 import os
 import shutil
-import struct
 from dataclasses import dataclass
 from typing import Any, BinaryIO, Final
 
 from raftkv.common.units import Index, Revision
-from raftkv.errors import ConfigError, Corruption, Unsupported
+from raftkv.errors import ConfigError, Corruption
 from raftkv.server.store.keyspace.keyspace import HEAD
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, read_meta
@@ -30,8 +29,6 @@ from raftkv.wire.backup import MAGIC, TRAILER, TRAILER_BYTES
 from raftkv.wire.settings import Settings
 
 PART_SUFFIX: Final = ".part"
-_BBOLT_MAGIC: Final = struct.pack("<I", 0xED0CDAED)  # of etcd's database file, behind the header of its first page
-_BBOLT_MAGIC_AT: Final = 16
 _SHA256_BYTES: Final = 32
 _ALIGNMENT: Final = 512  # of a snapshot saved by an etcd client, without its final hash
 _PIECE_BYTES: Final = 1 << 20
@@ -130,20 +127,12 @@ def _try_lock(file: BinaryIO) -> bool:
 
 
 def verify(path: str) -> tuple[int, str]:
-    """Size and SHA-256 of the store's file in a backup.
-
-    Raises Corruption, OSError, and Unsupported for a file of etcd.
-    """
+    """Size and SHA-256 of the store's file in a backup. Raises Corruption and OSError."""
     with open(path, "rb") as file:
         total_bytes = os.fstat(file.fileno()).st_size
         end = _read_trailer(file, total_bytes)
         magic, size_bytes, stated = TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
         if magic != MAGIC:
-            if os.pread(file.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_AT) == _BBOLT_MAGIC:
-                raise Unsupported(
-                    f"{path} is a snapshot of etcd, whose format raftkv does not read: restore it into an etcd with"
-                    " `etcdutl snapshot restore`, and copy the keys from there with `etcdctl make-mirror`"
-                )
             if not _is_store_file(file, total_bytes):
                 raise Corruption(f"{path} is not a raftkv backup, or is truncated")
             try:

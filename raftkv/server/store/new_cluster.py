@@ -3,7 +3,7 @@
 The new cluster has one member and a new id, so that members of the old cluster are not accepted. Its revision is far
 above any that the old cluster can have reached, and everything before is compacted. So no watch continues with a gap,
 and fencing tokens of the old cluster are never valid again. Sessions are deleted, because the answers that they keep
-may not match the recovered data.
+may not match the recovered data. Only a state that has all writes of the old cluster may keep its revision.
 """
 
 from typing import Final, Mapping
@@ -33,6 +33,7 @@ def reset_to_new_cluster(
     address: str,
     keep_users: bool = True,
     at_least: Mapping[str, int] | None = None,
+    keeps_revision: bool = False,
 ) -> None:
     """Make the committed state of `keyspace` that of a new cluster with one member, durably.
 
@@ -46,8 +47,9 @@ def reset_to_new_cluster(
     if raised := {name: value for name, value in (at_least or {}).items() if value > current.get(name, value)}:
         cluster.settings = changed(cluster.settings, raised)
         state.format = cluster.format = max(cluster.format, TEAMS_FORMAT)
-    state.revision += REVISION_STEP
-    state.compact_revision = state.revision
+    if not keeps_revision:
+        state.revision += REVISION_STEP
+        state.compact_revision = state.revision
     cluster.reset_to_new_cluster(
         cluster_id, cluster_name, node_id, name, address, encode_configuration(Configuration(frozenset({node_id})))
     )

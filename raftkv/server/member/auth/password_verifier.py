@@ -13,10 +13,24 @@ from hashlib import blake2b
 from typing import Any, Callable
 
 from raftkv.common.shielded import shielded
-from raftkv.errors import Overloaded, ShuttingDown
+from raftkv.errors import Overloaded, ShuttingDown, Unsupported
 from raftkv.wire.passwords import verify_password
 
 REMEMBERED_MAX = 10_000
+BCRYPT_PREFIX = "$2"
+BCRYPT_BYTES_MAX = 72  # bcrypt ignores the rest of a password. etcd does so, too, but the library refuses it
+
+
+def _verify_bcrypt(password: str, password_hash: str) -> bool:
+    """For a user that was restored from etcd, and has not changed its password since."""
+    try:
+        import bcrypt
+    except ImportError:
+        raise Unsupported("passwords from etcd need the package bcrypt: install this member's extra server") from None
+    try:
+        return bcrypt.checkpw(password.encode(errors="surrogatepass")[:BCRYPT_BYTES_MAX], password_hash.encode())
+    except ValueError:
+        return False  # etcd stores any text that a client gives it as a hash
 
 
 class PasswordVerifier:
@@ -46,7 +60,8 @@ class PasswordVerifier:
         return await shielded(task)  # cancelling one waiter must not cancel the shared task
 
     async def _compare(self, name: bytes, password: str, password_hash: str) -> bool:
-        found: bool = await self.run(lambda: verify_password(password, password_hash))
+        verify = _verify_bcrypt if password_hash.startswith(BCRYPT_PREFIX) else verify_password
+        found: bool = await self.run(lambda: verify(password, password_hash))
         if found:
             self._verified[name] = None
             if len(self._verified) > REMEMBERED_MAX:

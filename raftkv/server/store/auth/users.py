@@ -39,7 +39,7 @@ _generations = count(1)  # shared by all stores of a process, so that no two of 
 
 @dataclass(slots=True, repr=False)
 class User:
-    """One user. `password` is a hash, or "" if there is none."""
+    """One user. `password` is a hash, or "" if there is none. Since BCRYPT_FORMAT it may be one that etcd made."""
 
     password: str
     no_password: bool

@@ -1,13 +1,12 @@
 """The file of a backup: who may read it, what it may replace, and files that are none."""
 
 import os
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
-from raftkv.errors import ConfigError, Unsupported
-from raftkv.server.store.backup import BackupWriter, extract, verify
+from raftkv.errors import ConfigError
+from raftkv.server.store.backup import BackupWriter, extract
 from tests.unit.server.store.test_snapshot import made_snapshot
 
 
@@ -50,11 +49,3 @@ def test_a_restarted_backup_has_nothing_of_the_first_attempt(tmp_path):
     writer.write(b"data")
     writer.finish()
     assert (tmp_path / "backup.rkv").read_bytes() == b"data"
-
-
-def test_a_snapshot_of_etcd_is_named_as_such(tmp_path):
-    head = bytes.fromhex("0000000000000000 0400 0000 00000000 edda0ced 02000000 00100000")  # of bbolt's first page
-    pages = head.ljust(16_384, b"\0")
-    (tmp_path / "etcd.db").write_bytes(pages + sha256(pages).digest())
-    with pytest.raises(Unsupported, match="is a snapshot of etcd"):
-        verify(str(tmp_path / "etcd.db"))

@@ -1,0 +1,68 @@
+"""The two kinds of files from which a cluster is restored: a backup of raftkv, and the database of an etcd member."""
+
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Callable, Final, Iterator, Mapping, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.server.storage.etcd_file.bbolt import is_bbolt
+from raftkv.server.store.backup import extract, inspect
+from raftkv.server.store.imported import write_imported
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, sync_directory
+
+if TYPE_CHECKING:
+    from raftkv.server.storage.etcd_file.contents import EtcdContents
+
+ETCD_CLUSTER_NAME: Final = "default"  # an etcd cluster has none, so it gets the default of the setting
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A file that was verified. `write_store` makes a store of it at a path, durably."""
+
+    cluster_name: str
+    has_checksum: bool
+    write_store: Callable[[Path], None]
+    is_etcd: bool = False
+    limits_needed: Mapping[str, int] = field(default_factory=dict)
+    notes: Sequence[str] = ()
+
+
+@contextmanager
+def open_etcd_file(path: Path, *, with_users: bool = True) -> Iterator["EtcdContents | None"]:
+    """The verified contents, or None if it is no file of etcd. Raises as `EtcdContents`."""
+    with path.open("rb") as file:
+        if not is_bbolt(file):
+            yield None
+            return
+        from raftkv.server.storage.etcd_file.contents import EtcdContents  # a member can run without protobuf
+
+        yield EtcdContents(file, with_users=with_users)
+
+
+@contextmanager
+def open_source(path: Path, limits: Limits, *, with_users: bool) -> Iterator[Source]:
+    """Verify a file of either kind. Raises Corruption, Unsupported, DataDirectoryInUse and OSError."""
+    with open_etcd_file(path, with_users=with_users) as etcd:
+        if etcd is None:
+            info = inspect(str(path))
+            yield Source(info.cluster_name, info.has_checksum, lambda store: extract(str(path), str(store)))
+        else:
+            convert = partial(_convert, etcd, limits)
+            yield Source(ETCD_CLUSTER_NAME, etcd.file.has_checksum, convert, True, etcd.limits_needed, etcd.notes)
+
+
+def _convert(etcd: "EtcdContents", limits: Limits, store: Path) -> None:
+    with closing(LmdbKeyspace.open(str(store), limits)) as keyspace:
+        write_imported(
+            keyspace,
+            limits,
+            etcd.events(),
+            revision=etcd.revision,
+            compact_revision=etcd.compact_revision,
+            leases=etcd.leases,
+            auth=etcd.auth,
+        )
+    sync_directory(str(store.parent))
