@@ -9,6 +9,7 @@ from functools import partial, wraps
 from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
+from celery.exceptions import Reject
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult
 from celery.signals import worker_process_shutdown
@@ -93,6 +94,12 @@ class Backend(Chords):
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         """For `result_backend_always_retry`. Writing a result again changes nothing."""
         return isinstance(exc, CONNECTION_ERRORS) and not patience.must_give_up()
+
+    def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **options: Any) -> None:
+        """Celery 5.6 takes the Reject of a cold shutdown (patience.py) for a failure. Raised here, it requeues."""
+        if isinstance(exc, Reject) and patience.is_stopping():
+            raise exc
+        super().mark_as_failure(task_id, exc, *args, **options)
 
     def _encode(self, data: Any) -> Any:
         if self.encoder is json.dumps:

@@ -5,7 +5,7 @@ from itertools import count
 from random import Random
 
 import pytest
-from celery import Celery, chord, group
+from celery import VERSION, Celery, chord, group
 from celery.app.trace import build_tracer
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError
@@ -144,6 +144,7 @@ def test_unordered_results_have_the_order_of_their_return(shop):
     assert shop.run_all() == [[2, 1, 0]]
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason="Celery 5.6 gives the chord the size of its inner group, with any backend")
 def test_nested_groups_keep_their_structure_without_stored_results(shop):
     shop.echo.ignore_result = True
     chord([shop.echo.s(0), shop.echo.s(1) | group(shop.echo.s(), shop.echo.s())])(shop.total.s())

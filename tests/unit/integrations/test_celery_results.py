@@ -13,7 +13,7 @@ from kombu.exceptions import OperationalError
 
 pytest.importorskip("celery")
 
-from celery import Celery, group
+from celery import VERSION, Celery, group
 from celery.app.trace import build_tracer
 from celery.exceptions import BackendStoreError, ChordError, Reject
 from celery.exceptions import TimeoutError as ResultTimeout
@@ -104,7 +104,8 @@ def test_a_failed_chord_raises_the_error_of_its_part(cluster, monkeypatch, state
 
 @pytest.mark.parametrize("is_group", [False, True])
 def test_on_message_gets_each_state_once_and_in_order(cluster, is_group):
-    app, seen, task_id = new_app(), [], uuid4()
+    app, seen = new_app(), []
+    task_id = uuid4() if VERSION >= (5, 7) else "id"  # Celery 5.6 accepts only text
     result = app.AsyncResult(task_id)
     for step in (0, 1):
         app.backend.store_result(task_id, step, "PROGRESS")
@@ -308,6 +309,7 @@ def test_large_arguments_and_errors_are_shortened_so_that_the_state_is_stored(cl
         app.backend.mark_as_done("result", large)
 
 
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")  # Celery 5.6 says so of Reject
 def test_a_cold_shutdown_ends_the_wait_and_records_no_failure(cluster, monkeypatch):
     app = new_app()
     monkeypatch.setattr(patience, "_stopping", bytearray(1))
@@ -333,7 +335,8 @@ def test_a_wait_keeps_its_timeout_in_an_outage(cluster, monkeypatch, wait):
     app = new_app()
     app.backend.store_result("id", 7, "SUCCESS")
     cluster.disconnect()
-    for timeout in (0, 2, 100):
+    shortest = 0 if VERSION >= (5, 7) else 0.5  # for `join` of Celery 5.6, 0 means no limit
+    for timeout in (shortest, 2, 100):
         with lasts(timeout - 1, timeout + 2), pytest.raises(ResultTimeout):
             wait(app, timeout)
     for timeout in (300, None):
@@ -375,7 +378,8 @@ def test_settings_for_results_are_honoured(cluster, caplog):
     app.backend.store_result("good", "a" * 10_000, "SUCCESS")
     app.backend.mark_as_failure("bad", KeyError())
     assert all(pair.key.startswith(b"celery/r/shop_") for pair in app.backend.kv.get_prefix(""))
-    assert len(app.backend.kv.get("celery/r/shop_celery-task-meta-good")) < 500
+    if VERSION >= (5, 7):  # Celery 5.6 compresses no results
+        assert len(app.backend.kv.get("celery/r/shop_celery-task-meta-good")) < 500
     assert app.AsyncResult("bad").state == "FAILURE"
     cluster.advance(12)
     assert (app.AsyncResult("good").result, app.AsyncResult("bad").state) == ("a" * 10_000, "PENDING")
