@@ -136,6 +136,9 @@ test-patroni: $(STAMP) ## PostgreSQL under Patroni 4, with raftkv as its etcd
 test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd; needs micromamba; two minutes
 	$(PYTEST) -rs tests/kubernetes
 
+bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## torchft's rate while something fails every 30 s; 20 minutes
+	$(TORCH_PYTEST) -rP tests/pytorch/torchft_rate.py
+
 bench: $(STAMP) ## raftkv against etcd on this machine; prints a table after some minutes
 	$(BIN)/python bench/compare.py
 

@@ -1,9 +1,11 @@
-"""Unchanged torchft trains on for a quarter of an hour, while its replicas, its hosts and members fail."""
+"""Unchanged torchft trains on for a quarter of an hour, while its replicas, its hosts and members fail.
+
+How much of its speed it keeps depends on the machine's load, so torchft_rate.py measures that.
+"""
 
 import os
 import random
 import signal
-import sys
 
 import pytest
 
@@ -21,21 +23,10 @@ FROZEN_S = 10
 def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, tmp_path, version):
     job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
     job.wait_for_all()
-    undisturbed = job.run_for(60) / 60
-    steps, draw = 0, random.Random(version)
+    draw = random.Random(version)
     for number in range(KILLS):
-        host = draw.randrange(len(job.hosts))
-        if number % 3 == 0:
-            os.kill(job.replica(host), signal.SIGKILL)
-        elif number % 3 == 1:
-            job.hosts[host].kill()
-        else:
-            member = draw.choice(cluster.nodes)
-            member.kill()
-            member.start()
-        steps += job.run_for(KILL_INTERVAL_S)
-    kept = steps / KILL_INTERVAL_S / KILLS / undisturbed
-    sys.stdout.write(f"{version}: {undisturbed:.2f} steps/s, and {kept:.0%} of that with failures\n")
+        job.fail(number, draw)
+        assert job.run_for(KILL_INTERVAL_S), f"no step after failure {number}: {job.report()}"
 
     job.wait_for_all()
     frozen = job.replica(3)
@@ -63,4 +54,3 @@ def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, t
     wait_until(lambda: job.step > step + 5, "steps after a minute without a majority", deadline_s=60, seen=job.report)
     assert job.hosts == hosts, "no replica has ended meanwhile"
     job.check()
-    assert kept >= 0.9

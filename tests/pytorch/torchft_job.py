@@ -1,6 +1,7 @@
 """A job of unchanged torchft on real processes."""
 
 import os
+import signal
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -81,6 +82,18 @@ class Job:
             self.restart_ended()
             time.sleep(0.1)
         return self.step - before
+
+    def fail(self, number, draw):
+        """Kill a replica, a host or a member, in turn. `draw` chooses which."""
+        host = draw.randrange(len(self.hosts))
+        if number % 3 == 0:
+            os.kill(self.replica(host), signal.SIGKILL)
+        elif number % 3 == 1:
+            self.hosts[host].kill()
+        else:
+            member = draw.choice(self.cluster.nodes)
+            member.kill()
+            member.start()
 
     def restart_ended(self):
         for number, host in enumerate(self.hosts):
