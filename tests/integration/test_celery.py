@@ -138,9 +138,10 @@ def test_a_retry_does_not_replace_a_success_that_is_stored_while_it_is_written(t
         backend.store_result(task_id, None, before)
     get_kv = type(backend.kv).get_kv
 
-    def succeed_after_the_read(kv, *arguments, **options):
-        found = get_kv(kv, *arguments, **options)
-        backend.store_result(task_id, 7, "SUCCESS")
+    def succeed_after_the_read(kv, key, **options):
+        found = get_kv(kv, key, **options)
+        if key.endswith(task_id.encode()):  # the key of the shared lease is read, too
+            backend.store_result(task_id, 7, "SUCCESS")
         return found
 
     with monkeypatch.context() as patch:
@@ -324,7 +325,7 @@ def test_a_leader_killed_under_load(tasks, kv, healthy):
 
 def test_the_documented_example(healthy, start, tmp_path, monkeypatch):
     """As a user runs it, in a program of its own that imports nothing of raftkv."""
-    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text().partition("## One pool")[0], re.DOTALL)
+    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert example.count("\n") <= 20 and "import raftkv" not in example
     example = example.replace("127.0.0.1:2379", f"{healthy.endpoints}/example")
     call, behind = example.partition("if __name__")[1:]
@@ -415,5 +416,5 @@ with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
             each.stop()
         assert len(ids) == 10_020 == kv.count("effect/")
         assert {pair.version for pair in kv.scan("effect/")} == {1}
-        stored = [json.loads(pair.value) for pair in kv.scan("celery/r/celery-task-meta-")]
-        assert {each["task_id"] for each in stored} == set(ids) and {each["status"] for each in stored} == {"SUCCESS"}
+        stored = {pair.key.decode(): json.loads(pair.value)["status"] for pair in kv.scan("celery/r/celery-task-meta-")}
+        assert stored == {f"celery/r/celery-task-meta-{task_id}": "SUCCESS" for task_id in ids}

@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Callable, Final
 
 from raftkv.client.process import detached, fork
-from raftkv.client.process.lease_table import LeaseTable
+from raftkv.client.process.lease_table import LeaseTable, Row
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.lease_schedule import Renewal
@@ -55,6 +55,13 @@ class LeaseProcess:
         """Have it look after a lease until `renewal.stop_sharing`. One thread at a time may call this."""
         row = renewal.shared_times = self._table.new_row(renewal.lease_id)
         row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)  # last: an interrupted caller can withdraw it
+
+    def add_patient(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
+        """Have it renew a lease until `withdraw`, also after an outage of any length, and never revoke it."""
+        with self._lock:
+            row = self._table.new_row(lease_id)
+        row.fill(ttl_s, True, valid_until, is_patient=True)
+        return row
 
     def pause(self, is_paused: bool) -> None:
         """Have it renew nothing, or go on."""
@@ -129,10 +136,10 @@ class LeaseProcess:
 
     def _has_ended(self) -> bool:
         try:
-            while output := os.read(self._pipes[0], OUTPUT_BYTES_MAX):
-                self._last_line = output.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
-        except BlockingIOError:
-            return False
+            with open(self._pipes[0], "rb", buffering=0, closefd=False) as pipe:  # eventlet's `os.read` would wait
+                while output := pipe.read(OUTPUT_BYTES_MAX):
+                    self._last_line = output.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
+            return output is not None
         except OSError as error:
             self._last_line = str(error)
         return True

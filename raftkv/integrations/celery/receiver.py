@@ -1,4 +1,4 @@
-"""Takes messages out of queues, in the event loop of the client's background thread.
+"""Holds the messages of a connection, in the event loop of the client's background thread.
 
 Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 
@@ -9,6 +9,7 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | w/LEASE | the holder, with its lease |
 | o/LEASE | the holder, without a lease. If there is no w/LEASE, the holder failed, and any other one moves its messages back |
 | f/EXCHANGE | the last message of a fanout exchange. Its consumers watch the key |
+| d/QUEUE | a lasting queue was declared |
 | b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
 
 `take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a
@@ -17,38 +18,33 @@ larger one: it moves if it is still there, whatever happens to the others.
 
 import asyncio
 import re
-from collections import deque
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import count
 from os import getpid
 from random import random
 from socket import gethostname
-from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, Protocol, TypeVar, cast
 from urllib.parse import quote
 
-from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, WatchCompacted, exists
-from raftkv.client.lanes import LANES_MAX
+from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, exists
 from raftkv.client.process import fork
+from raftkv.client.process.clock import lease_clock
+from raftkv.client.recipes.base import reserve
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import BranchItem
-from raftkv.errors import LeaseNotFound, RaftKVError
+from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError
+from raftkv.integrations.celery import room
 
 if TYPE_CHECKING:
     from raftkv import AsyncClient, AsyncGuarded, Client
+    from raftkv.client.process.lease_table import Row
+    from raftkv.client.threads.lease_process import LeaseProcess
 
 T = TypeVar("T")
 
 MOVES_MAX: Final = 24  # in one transaction: its 128 operations are shared with those of each move
-KEYS_MAX: Final = 100  # that one request takes or deletes
 BYTES_MAX: Final = 512 * 1024  # of messages in one transaction
-FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the watch ends
-UNLIMITED: Final = 1_000  # messages that a channel without a prefetch count takes before they are acknowledged
-BACKOFF_S_MIN: Final = 0.002
-BACKOFF_S_MAX: Final = 0.016
-PAUSE_S: Final = 0.005
-PAUSES_MAX: Final = 4
-ACK_DELAY_S: Final = 0.01
 OUTAGE_S: Final = 600.0
 """How long a write may take. The client repeats it meanwhile, and the cluster knows for as long whether it was done."""
 END_S: Final = 10.0
@@ -65,6 +61,18 @@ def part(name: str) -> bytes:
     return quote(name, safe="@:").encode()
 
 
+class Holding(Protocol):
+    """The messages of one channel. puller.py implements it."""
+
+    held: dict[str, KeyValue]
+
+    def on_seen(self, tag: str) -> None: ...
+
+    def give_back(self, tag: str) -> None: ...
+
+    async def finish(self) -> None: ...
+
+
 class Delivery(NamedTuple):
     """For the thread that consumes."""
 
@@ -73,7 +81,7 @@ class Delivery(NamedTuple):
     tag: str
     token: tuple[str, int] | None = None
     """The key that exists while the message is held, and its create revision."""
-    puller: "Puller | None" = None
+    puller: Holding | None = None
 
 
 Deliver = Callable[[Delivery | BaseException], None]
@@ -90,7 +98,8 @@ class Receiver:
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
         """Waits for the lease.
 
-        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError.
+        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError
+        and NoRoom.
         """
         self.prefix = prefix
         self.deliver = deliver
@@ -99,17 +108,36 @@ class Receiver:
         self._ttl_s = ttl_s
         self._generation = fork.generation
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._pullers: list[Puller] = []
+        self._pullers: list[Holding] = []
+        self._subscriptions: dict[str, asyncio.Task[None]] = {}
+        self._valid_until = 0.0
+        self._kept: tuple[LeaseProcess, Row] | None = None
         self._tags = count()
         self._closing = asyncio.Event()
         self._begun: Future[None] = Future()
         self._ended = client.start(self._run)
-        self._begun.result()
+        try:
+            self._begun.result()
+        except room.REFUSALS as refusal:
+            raise room.NoRoom(str(refusal)) from refusal
 
     @property
     def is_inherited(self) -> bool:
         """Whether this is a copy in a forked child, which must not touch what the parent holds."""
         return self._generation != fork.generation
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether some wait for their acknowledgement."""
+        return any(puller.held for puller in self._pullers)
+
+    def keep_while_blocked(self) -> None:
+        """From now on, the lease lasts while the user's code blocks this process. That takes a second one."""
+        from raftkv.integrations.celery.keeper import lease_process_of
+
+        if self._kept is None and (process := lease_process_of(self._client)) is not None:
+            self._kept = process, process.add_patient(self.lease_id, self._ttl_s, self._valid_until)
+            process.keep_running()
 
     def call(self, function: "Callable[[], Coroutine[Any, Any, T]]") -> T:
         """Run a coroutine in the event loop, and wait for it."""
@@ -125,17 +153,24 @@ class Receiver:
         except (RaftKVError, TimeoutError):
             self._ended.cancel()  # other workers move the messages back when the lease has ended
 
-    def new_puller(self) -> "Puller":
-        """For a channel."""
-        puller = Puller(self)
+    def add(self, puller: Holding) -> None:
+        """It is finished when the connection ends."""
         self._pullers.append(puller)
-        return puller
 
-    def subscribe(self, queue: str, exchange: str) -> None:
-        """Deliver what is sent to a fanout exchange from now on."""
+    def subscribe(self, queue: str, exchange: str, start_revision: int = 0) -> None:
+        """Deliver what is sent to a fanout exchange from this revision on; 0: from now on."""
         begun: Future[None] = Future()
-        self._loop.call_soon_threadsafe(lambda: self.begin(self._subscribe(queue, exchange, begun)))
+
+        def begin() -> None:
+            self._unsubscribe(queue)
+            self._subscriptions[queue] = self.begin(self._subscribe(queue, exchange, start_revision, begun))
+
+        self._loop.call_soon_threadsafe(begin)
         begun.result()
+
+    def unsubscribe(self, queue: str) -> None:
+        """Deliver no more of its fanout exchange to a queue."""
+        self._loop.call_soon_threadsafe(self._unsubscribe, queue)
 
     def wake(self, event: asyncio.Event) -> None:
         """Set an event of the event loop."""
@@ -154,6 +189,10 @@ class Receiver:
         task.add_done_callback(self._on_done)
         return task
 
+    def _unsubscribe(self, queue: str) -> None:
+        if (task := self._subscriptions.pop(queue, None)) is not None:
+            task.cancel()
+
     def _on_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -162,13 +201,14 @@ class Receiver:
     async def _run(self, kv: "AsyncClient") -> None:
         self.kv, self._loop = kv, asyncio.get_running_loop()
         try:
-            lease = await kv.lease_grant(self._ttl_s)
+            self._valid_until = lease_clock() + self._ttl_s
+            lease = await reserve.grant(kv, self._ttl_s, ends_work=True)
             try:
                 self.lease_id = lease.id
                 number, name = b"%x" % lease.id, f"{gethostname()}:{getpid()}"
                 self.held_prefix = self.prefix + b"u/" + number + b"/"
                 alive, owner = self.prefix + b"w/" + number, self.prefix + b"o/" + number
-                made = await kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)).commit()
+                made = await room.commit(kv, kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)))
                 self._alive = kv.guarded(alive, made.revision)
                 self.begin(self._renew())
                 self.begin(self._rescue())
@@ -181,6 +221,8 @@ class Receiver:
                 for puller in self._pullers:
                     await puller.finish()
             finally:
+                if self._kept is not None:
+                    self._kept[1].withdraw()
                 with suppress(LeaseNotFound):
                     await kv.lease_revoke(lease)
             await self._restore(number)  # without its lease, no late request can take a message any more
@@ -195,16 +237,24 @@ class Receiver:
         """
         while True:
             await asyncio.sleep(self._ttl_s / 4)
+            sent_at = lease_clock()
             try:
-                await self.kv.lease_keep_alive_once(self.lease_id)
+                self._valid_until = sent_at + await self.kv.lease_keep_alive_once(self.lease_id)
             except LeaseNotFound:
+                if not self._pullers:
+                    return  # fanout needs no lease, and gevent's remote control would not connect again
                 raise lost_error() from None
             except RaftKVError:
                 pass  # no member has answered within the client's timeout
+            if self._kept is not None:
+                process, row = self._kept
+                row.publish(self._valid_until)
+                process.keep_running()
 
-    async def _subscribe(self, queue: str, exchange: str, begun: "Future[None]") -> None:
+    async def _subscribe(self, queue: str, exchange: str, start_revision: int, begun: "Future[None]") -> None:
         try:
-            async with self.kv.watch(self.prefix + b"f/" + part(exchange), only="put") as watch:
+            key = self.prefix + b"f/" + part(exchange)
+            async with self.kv.watch(key, only="put", start_revision=start_revision) as watch:
                 begun.set_result(None)
                 async for event in watch:
                     self.deliver(Delivery(queue, event.value, f"{event.revision}"))
@@ -214,14 +264,19 @@ class Receiver:
             begun.set_exception(error)
 
     async def take(self, queue: str, limit: int, *, no_ack: bool) -> list[KeyValue]:
-        """The first messages of a queue. Raises LockLost."""
+        """The first messages of a queue. Raises LockLost and NoSpace."""
         name = part(queue) + b"/"
-        held = None if no_ack else self.held_prefix + name
-        command = requests.take(self._alive._guards, self.prefix + b"q/" + name, limit, held)
+        free, held = self.prefix + b"q/" + name, None if no_ack else self.held_prefix + name
+        command = requests.take(self._alive._guards, free, limit, held)
         try:
-            # A held message needs no read first. If it was so large that its answer is lost, the connection ends and
-            # gives it back.
-            return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
+            try:
+                # A held message needs no read first. If it was so large that its answer is lost, the connection ends
+                # and gives it back.
+                return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
+            except NoSpace as refusal:
+                if held is None or refusal.may_have_happened:
+                    raise
+                return await room.take(self.kv, self._alive._guards[0], free, limit, held)
         except FencingTokenStale:
             raise lost_error() from None
 
@@ -240,7 +295,11 @@ class Receiver:
 
     async def _rescue_one(self, number: bytes) -> None:
         await asyncio.sleep(random() / 4)  # all workers want to: one begins, and most others find nothing
-        await self._restore(number)
+        try:
+            await self._restore(number)
+        except NoSpace as refusal:
+            await room.wait(refusal)
+            self.begin(self._rescue_one(number))
 
     async def _restore(self, number: bytes) -> None:
         """Move everything back that the lease with this number had taken."""
@@ -254,7 +313,7 @@ class Receiver:
                 if moves and size > BYTES_MAX:
                     break
                 moves.append(self.move_back(pair, held))
-            await self.kv.txn().then(*moves or [Delete(owner)]).commit()
+            await room.commit(self.kv, self.kv.txn().then(*moves or [Delete(owner)]))
 
     def move_back(self, pair: KeyValue, held_prefix: bytes) -> BranchItem:
         """A part of a transaction: if the message is still held, it gets its old place in the queue."""
@@ -264,210 +323,3 @@ class Receiver:
 
 def lost_error() -> LockLost:
     return LockLost("the lease of this connection has ended, so other workers get its messages")
-
-
-class Source:
-    """A queue that a channel consumes."""
-
-    def __init__(self, queue: str, prefix: bytes, no_ack: bool) -> None:
-        self.queue = queue
-        self.prefix = prefix
-        self.no_ack = no_ack
-        self.watch: asyncio.Task[None] | None = None
-        """While the queue is short. Without it, the worker expects messages."""
-        self.found: dict[bytes, int] = {}
-        """The messages that the watch knows of: by id, the revision since which each is free."""
-
-    @property
-    def may_have_messages(self) -> bool:
-        return self.watch is None or bool(self.found)
-
-
-class Puller:
-    """Takes messages for one channel, as many as its prefetch count allows."""
-
-    def __init__(self, receiver: Receiver) -> None:
-        self.held: dict[str, KeyValue] = {}
-        """By delivery tag: delivered, or soon, and not acknowledged."""
-        self._receiver = receiver
-        self._prefetch_count = 0
-        self._sources: dict[str, Source] = {}
-        self._done: deque[KeyValue] = deque()
-        self._returned: deque[KeyValue] = deque()
-        self._wake = asyncio.Event()
-        self._is_woken = False
-        self._backoff_s = 0.0
-        """Grows while other workers are faster.
-
-        Each new message wakes all of them, and an empty `take` is a write, too.
-        """
-        self._task: asyncio.Task[None] | None = None
-
-    # In any thread.
-
-    def consume(self, queue: str, no_ack: bool) -> None:
-        """Begin to take messages of a queue."""
-        self._receiver.call(lambda: self._consume(queue, no_ack))
-
-    def cancel(self, queue: str) -> None:
-        """Take no more messages of a queue."""
-        self._receiver.call(lambda: self._cancel(queue))
-
-    def ack(self, tag: str) -> None:
-        """The message is done, and deleted with the next turn."""
-        if (held := self.held.pop(tag, None)) is not None:
-            self._done.append(held)
-            self.wake_up()
-
-    def give_back(self, tag: str) -> None:
-        """The message is free again, at its old place in the queue."""
-        if (held := self.held.pop(tag, None)) is not None:
-            self._returned.append(held)
-            self.wake_up()
-
-    def give_all_back(self) -> None:
-        """All messages are free again."""
-        for tag in list(self.held):
-            self.give_back(tag)
-
-    def set_prefetch_count(self, count: int) -> None:
-        """How many messages it holds at once; 0: no limit of the user."""
-        self._prefetch_count = count
-        self.wake_up()
-
-    def wake_up(self) -> None:
-        """There is something to do. Most calls cost nothing, because the puller was woken already and is busy."""
-        if not self._is_woken:
-            self._is_woken = True
-            self._receiver.wake(self._wake)
-
-    def get(self, queue: str) -> Delivery | None:
-        """Take one message now."""
-        return self._receiver.call(lambda: self._get(queue))
-
-    # In the event loop.
-
-    async def _consume(self, queue: str, no_ack: bool) -> None:
-        self._sources[queue] = Source(queue, self._receiver.prefix + b"q/" + part(queue) + b"/", no_ack)
-        if self._task is None:
-            self._task = self._receiver.begin(self._run())
-        self._wake.set()
-
-    async def _cancel(self, queue: str) -> None:
-        source = self._sources.pop(queue, None)
-        if source is not None and source.watch is not None:
-            source.watch.cancel()
-
-    async def _run(self) -> None:
-        while True:
-            self._wake.clear()
-            self._is_woken = False  # before it looks, so that nothing which comes later is missed
-            if await self._turn():
-                for _ in range(PAUSES_MAX):  # with more messages in each request, the cluster has less to do
-                    if self._prefetch_count - len(self.held) >= min(self._prefetch_count // 4, 8):
-                        break
-                    await asyncio.sleep(PAUSE_S)
-            else:
-                await self._wake.wait()
-                await self._delay_acknowledgements()
-                if self._backoff_s:
-                    await asyncio.sleep(random() * self._backoff_s)
-
-    async def _delay_acknowledgements(self) -> None:
-        """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may
-        take them along.
-        """
-        sources = self._sources.values()
-        if self._done and not self._returned and not any(source.may_have_messages for source in sources):
-            self._wake.clear()  # a new message sets it. More acknowledgements do not, because `_is_woken` stays
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ACK_DELAY_S):
-                    await self._wake.wait()
-
-    async def _turn(self) -> bool:
-        """Do what there is to do.
-
-        The requests are sent together, so that they can share an entry of the log. Returns whether there was anything.
-        """
-        requests = [self._settle()] if self._done or self._returned else []
-        room = 0 if self._returned else (self._prefetch_count or UNLIMITED) - len(self.held)
-        # More takes than the client has lanes would wait for each other. The other queues come first in the next turn.
-        takes_max = min(max(room, 0), LANES_MAX)
-        sources = [source for source in self._sources.values() if source.may_have_messages][:takes_max]
-        for source in sources:
-            self._sources[source.queue] = self._sources.pop(source.queue)  # the others are first next time
-            requests.append(self._take(source, min(room // len(sources), KEYS_MAX)))
-        await asyncio.gather(*requests)
-        return bool(requests)
-
-    async def _settle(self) -> None:
-        """Delete messages that were acknowledged, and give one back: it may be large."""
-        receiver = self._receiver
-        done = [self._done.popleft() for _ in range(min(len(self._done), KEYS_MAX))]
-        txn = receiver.kv.txn().then(*(Delete(pair.key) for pair in done))
-        if self._returned:
-            txn.then(receiver.move_back(self._returned.popleft(), receiver.held_prefix))
-        try:
-            await txn.commit(timeout=OUTAGE_S)
-        except BaseException:
-            self._done.extendleft(done)  # `finish` tries again
-            raise
-
-    async def _take(self, source: Source, limit: int) -> None:
-        expected = dict(source.found)
-        taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
-        for pair in taken:
-            self._receiver.deliver(self._delivery(source.queue, pair, source.no_ack))
-        # The watch reports later what is gone. Until then, the next turn would ask for it again.
-        if taken:
-            for pair in taken:
-                source.found.pop(pair.key.rpartition(b"/")[2], None)
-            self._backoff_s = self._backoff_s / 2 if self._backoff_s > BACKOFF_S_MIN else 0.0
-        elif expected:  # other workers were faster
-            for name, revision in expected.items():
-                if source.found.get(name) == revision:  # otherwise its holder has given it back meanwhile
-                    del source.found[name]
-            self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
-        if len(taken) < limit and source.watch is None and self._sources.get(source.queue) is source:
-            source.watch = self._receiver.begin(self._watch(source))
-
-    def _delivery(self, queue: str, pair: KeyValue, no_ack: bool) -> Delivery:
-        tag = self._receiver.new_tag()
-        if no_ack:
-            return Delivery(queue, pair.value, tag)
-        self.held[tag] = pair
-        return Delivery(queue, pair.value, tag, (pair.key.decode(), pair.create_revision), self)
-
-    async def _watch(self, source: Source) -> None:
-        """Keep `found` complete, until the queue is so long that an event for each message costs too much."""
-        kv, found, start = self._receiver.kv, source.found, len(source.prefix)
-        page = await kv.range(prefix=source.prefix, limit=FOUND_MAX, keys_only=True, counted=False, timeout=OUTAGE_S)
-        found.update((pair.key[start:], pair.mod_revision) for pair in page.kvs)
-        if found:
-            self._wake.set()
-        if not page.more:
-            with suppress(WatchCompacted):
-                async with kv.watch(prefix=source.prefix, start_revision=page.revision + 1, timeout=OUTAGE_S) as watch:
-                    async for event in watch:
-                        if event.type == "put":
-                            found[event.key[start:]] = event.revision
-                            self._wake.set()
-                        else:
-                            found.pop(event.key[start:], None)
-                        if len(found) > FOUND_MAX:
-                            break
-        source.watch, source.found = None, {}
-        self._wake.set()
-
-    async def _get(self, queue: str) -> Delivery | None:
-        receiver = self._receiver
-        prefix = receiver.prefix + b"q/" + part(queue) + b"/"
-        # Programs poll with it, and a read costs the cluster less than a write.
-        page = await receiver.kv.range(prefix=prefix, limit=1, keys_only=True, counted=False)
-        taken = page.kvs and await receiver.take(queue, 1, no_ack=False)
-        return self._delivery(queue, taken[0], False) if taken else None
-
-    async def finish(self) -> None:
-        """Delete what was acknowledged, before everything else becomes free."""
-        while self._done:
-            await self._settle()
