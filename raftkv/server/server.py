@@ -14,7 +14,7 @@ import time
 from typing import TYPE_CHECKING, Callable, Final
 
 from raftkv.common.limits import MIB
-from raftkv.errors import ConfigError, ShuttingDown
+from raftkv.errors import ShuttingDown
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
 from raftkv.server.api.status import MemberStatusView
@@ -92,13 +92,10 @@ class Server:
     async def start(self) -> None:
         """Listen and join the others. Raises ConfigError if an address cannot be used."""
         member, config = self.member, self.member.config
-        try:
-            await member.peers.start(config.listen_peer)
-            await self.client_port.start(config.listen)
-            if config.listen_metrics is not None:
-                await self._health_port.start(config.listen_metrics)
-        except OSError as error:
-            raise ConfigError(f"cannot listen: {error}") from error
+        await member.peers.start(*config.listen_peer)
+        await self.client_port.start(*config.listen)
+        if config.listen_metrics:
+            await self._health_port.start(*config.listen_metrics)
         member.connect_to_peers()
         member.replica_loop.start()
         self._reports.comparison.start(member.replica_loop.fail)
@@ -107,8 +104,8 @@ class Server:
             "member %s of cluster %r serves clients on %s, peers on %s",
             member.membership.name,
             member.cluster_name,
-            config.listen,
-            config.listen_peer,
+            ",".join(config.listen),
+            ",".join(config.listen_peer),
         )
 
     async def shut_down(self, deadline: float) -> None:

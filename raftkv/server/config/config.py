@@ -10,6 +10,7 @@ asyncio, lmdb or aiohttp, because the command line loads it to parse `raftkv ser
 import json
 import re
 from dataclasses import dataclass, field
+from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Mapping
 
@@ -40,11 +41,11 @@ class DaemonConfig:
     name: str
     data_dir: str
     cluster_name: str
-    listen: str
-    listen_peer: str
+    listen: tuple[str, ...]
+    listen_peer: tuple[str, ...]
     advertise: str
     advertise_peer: str
-    listen_metrics: str | None
+    listen_metrics: tuple[str, ...]  # empty when it was not given
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
     join: tuple[str, ...]  # client addresses; empty when it was not given
     found_without: tuple[str, ...]  # names of members
@@ -235,12 +236,14 @@ def _fill_advertised(values: dict[str, Any], given: Mapping[str, _Given]) -> Non
     for name, listen in (("advertise", "listen"), ("advertise_peer", "listen_peer")):
         setting = BY_NAME[name]
         if values[name] is None:
-            if _is_wildcard(values[listen]):
+            # A loopback address leads a program on another machine to the wrong member, so it is the last choice.
+            address = min(values[listen], key=_is_loopback)
+            if _is_wildcard(address):
                 raise ConfigError(
                     f"{setting.flag}: is required (or {setting.variable}) because {BY_NAME[listen].flag} is the"
-                    f" wildcard {values[listen]}: set the address at which others reach this member"
+                    f" wildcard {address}: set the address at which others reach this member"
                 )
-            values[name] = values[listen]
+            values[name] = address
         elif _is_wildcard(values[name]):
             label = _label(setting, given.get(name, _Given(None, BY_NAME["initial_cluster"].flag)))
             raise ConfigError(f'{label}: must be an address that others can reach, is "{values[name]}"')
@@ -256,8 +259,9 @@ def _check_together(values: Mapping[str, Any], given: Mapping[str, _Given]) -> N
             f"{label('election_timeout_ms')}: must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} times the "
             f"heartbeat of {heartbeat_ms} ms, is {timeout_ms}"
         )
-    if values["listen"] == values["listen_peer"]:
-        raise ConfigError(f'{label("listen_peer")}: must differ from --listen, is "{values["listen_peer"]}" too')
+    for first, second in combinations(("listen", "listen_peer", "listen_metrics"), 2):
+        if shared := [address for address in values[second] if address in values[first]]:
+            raise ConfigError(f'{label(second)}: must differ from {BY_NAME[first].flag}, is "{shared[0]}" too')
     if unknown := [name for name in values["found_without"] if name not in values["initial_cluster"]]:
         raise ConfigError(f"{label('found_without')}: must name members of --initial-cluster, is {_show(unknown[0])}")
     _check_tls(values, label, "")
@@ -301,6 +305,16 @@ def _is_wildcard(address: str) -> bool:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
         return host in ("0", "*")  # other names of the wildcard address
+
+
+def _is_loopback(address: str) -> bool:
+    import ipaddress  # imported here to keep the command line fast
+
+    host = split_address(address)[0]
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
 
 
 # Texts for messages.

@@ -80,6 +80,8 @@ class Setting:
             return ""
         if type(self.default) is bool:
             return "true" if self.default else "false"
+        if type(self.default) is tuple:
+            return ",".join(self.default)
         return show_size(self.default) if "bytes" in self.name else str(self.default)
 
 
@@ -115,7 +117,7 @@ def read_address(raw: Any) -> str:
 def read_addresses(raw: Any) -> tuple[str, ...]:
     """HOST:PORT,HOST:PORT, or a list in the file."""
     texts = raw.split(",") if isinstance(raw, str) else raw
-    if not isinstance(texts, list) or not texts:
+    if not isinstance(texts, list | tuple) or not texts:
         raise ValueError("must be HOST:PORT")
     return tuple(dict.fromkeys(map(read_address, texts)))
 
@@ -247,26 +249,27 @@ _OWN: Final = (
     Setting(
         "cluster_name", read_name, "default", "name of the cluster; members and clients of other clusters are refused"
     ),
-    Setting("listen", read_address, "127.0.0.1:2379", "address to listen on for clients, all protocols"),
-    Setting("listen_peer", read_address, "127.0.0.1:2380", "address to listen on for the other members"),
+    Setting("listen", read_addresses, ("127.0.0.1:2379",), "addresses to listen on for clients, all protocols"),
+    Setting("listen_peer", read_addresses, ("127.0.0.1:2380",), "addresses to listen on for the other members"),
     Setting(
         "advertise",
         read_address,
         None,
-        "address that clients use to reach this member; default: listen; required when listen is a wildcard",
+        "address that clients use to reach this member; default: the first of listen, preferring one that is not "
+        "loopback; required when that is a wildcard",
     ),
     Setting(
         "advertise_peer",
         read_address,
         None,
-        "address that other members use to reach this one; default: as in initial_cluster, else listen_peer; "
-        "required when that is a wildcard",
+        "address that other members use to reach this one; default: as in initial_cluster, else from listen_peer "
+        "by the rule of advertise",
     ),
     Setting(
         "listen_metrics",
-        read_address,
-        None,
-        "a further address with only health checks and metrics, over plain HTTP and without a login",
+        read_addresses,
+        (),
+        "further addresses with only health checks and metrics, over plain HTTP and without a login",
     ),
     Setting(
         "initial_cluster",

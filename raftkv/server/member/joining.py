@@ -155,7 +155,7 @@ async def join(
         json_files.write(directory / FILE_NAME, {"incarnation": incarnation})
     new_member = builders.new_member(config.name, config.advertise_peer, incarnation=incarnation)
     command = builders.change_members({"add": [new_member]})
-    others = [address for address in config.join if address != config.advertise]
+    others = [address for address in config.join if address not in (config.advertise, *config.listen)]
     addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
     refused_by = ""  # the address of the last refusal
     while True:

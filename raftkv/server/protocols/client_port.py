@@ -24,7 +24,7 @@ from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, B
 from raftkv.server.protocols.http.server import HttpServer, build_health_server, refusal_bytes
 from raftkv.server.support.logs import LogLimiter
 from raftkv.server.transport.addresses import remote_host
-from raftkv.server.transport.listening import accept_all, inherited_socket, listen
+from raftkv.server.transport.listening import accept_all, bound_address, inherited_socket, listen
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes
 from raftkv.wire.commands import failure
 from raftkv.wire.http2 import frames
@@ -67,7 +67,7 @@ def detect_protocol(first_bytes: bytes) -> str | None:
 
 
 class ClientPort:
-    """The listening socket for clients, and all connections accepted on it."""
+    """The listening sockets for clients, and all connections accepted on them, which share the limits."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class ClientPort:
         self.shortage: Callable[[], Overloaded | None] = lambda: None  # of memory: no new connections meanwhile
         self.tls = tls
         self._limiter = LogLimiter()
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._factory: Callable[[], asyncio.Protocol] = lambda: ProtocolDetector(self)
         if tls is not None:
             self._factory = TlsHandshakes(
@@ -113,11 +113,11 @@ class ClientPort:
         self._accepting: set[asyncio.Task[Any]] = set()
         self._sweep_at = _SWEEP_MIN
 
-    async def start(self, address: str) -> str:
-        """Listen on HOST:PORT; port 0 takes a free one. Returns the bound address. Raises OSError or ConfigError."""
-        assert self._server is None, "started once"
-        self._server, bound = await listen(self._factory, address, BACKLOG, inherited_socket())
-        return bound
+    async def start(self, *addresses: str) -> str:
+        """Listen on each HOST:PORT; port 0 takes a free one. Returns one bound address. Raises ConfigError."""
+        assert not self._servers, "started once"
+        self._servers = await listen(self._factory, addresses, BACKLOG, inherited_socket())
+        return bound_address(self._servers[0])
 
     async def begin_shutdown(self) -> None:
         """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
@@ -139,10 +139,10 @@ class ClientPort:
 
         Connections that wait to be accepted are served, or the kernel would reset them.
         """
-        if self._server is not None:
-            loop = asyncio.get_running_loop()
-            waiting = [sock for listening in self._server.sockets for sock in accept_all(listening.fileno())]
-            self._server.close()
+        loop = asyncio.get_running_loop()
+        for server in self._servers:
+            waiting = [sock for listening in server.sockets for sock in accept_all(listening.fileno())]
+            server.close()
             for sock in waiting:
                 accepting = loop.create_task(loop.connect_accepted_socket(self._factory, sock))
                 self._accepting.add(accepting)
@@ -153,8 +153,8 @@ class ClientPort:
 
         Output that clients do not read in time is lost.
         """
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
         if isinstance(self._factory, TlsHandshakes):
             await self._factory.close()
         for _ in range(FINAL_WRITE_TURNS):

@@ -8,7 +8,7 @@ import asyncio
 from types import TracebackType
 from typing import Final
 
-from raftkv.errors import ConfigError, Unreachable
+from raftkv.errors import Unreachable
 from raftkv.server.config.config import DaemonConfig
 from raftkv.server.host.systemd import notify
 from raftkv.server.protocols.client_port import HTTP2, NATIVE, ClientPort, Refusal, refuse
@@ -27,7 +27,7 @@ class Standby:
         self._config = config
         self._tls = tls
         self._ports = {config.listen: self._new_port(self._tls)}
-        if config.listen_metrics is not None:
+        if config.listen_metrics:
             self._ports[config.listen_metrics] = self._new_port(None)
         self._reload: asyncio.TimerHandle | None = None
 
@@ -40,11 +40,8 @@ class Standby:
 
     async def __aenter__(self) -> "Standby":
         """Raises ConfigError if an address cannot be used."""
-        try:
-            for address, port in self._ports.items():
-                await port.start(address)
-        except OSError as error:
-            raise ConfigError(f"cannot listen: {error}") from error
+        for addresses, port in self._ports.items():
+            await port.start(*addresses)
         self._reload_tls()
         return self
 

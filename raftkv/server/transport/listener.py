@@ -28,7 +28,7 @@ from raftkv.server.transport.frames import (
     encode_frame,
 )
 from raftkv.server.transport.handshake import MISMATCH, SAME_NAME, CheckMember, Identity, Refused, find_refusal
-from raftkv.server.transport.listening import listen
+from raftkv.server.transport.listening import bound_address, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.settings import LinkSettings, tune_socket
 from raftkv.server.transport.tls import TlsHandshakes
@@ -64,21 +64,21 @@ class ListenerOwner(Protocol):
 
 
 class Listener:
-    """The listening socket and its connections."""
+    """The listening sockets and their connections."""
 
     def __init__(self, owner: ListenerOwner) -> None:
         self.owner = owner
         self.refused = 0
         self.unauthenticated: set[IncomingConnection] = set()  # before their handshake is complete
         self.established: dict[NodeId, IncomingConnection] = {}
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._handshakes: TlsHandshakes | None = None
         self._logged_refusals: dict[object, str] = {}
         self.conflicts = Conflicts(time.monotonic)
 
-    async def start(self, address: str) -> str:
-        """Listen on HOST:PORT; port 0 picks a free one. Returns the bound address. Raises OSError or ConfigError."""
-        assert self._server is None, "started once"
+    async def start(self, *addresses: str) -> str:
+        """Listen on each HOST:PORT; port 0 picks a free one. Returns one bound address. Raises ConfigError."""
+        assert not self._servers, "started once"
         make = partial(IncomingConnection, self)
         if self.owner.tls is not None:
             self._handshakes = TlsHandshakes(
@@ -87,13 +87,13 @@ class Listener:
                 handshakes_max=lambda: self.owner.settings.unauthenticated_connections_max - len(self.unauthenticated),
                 on_refused=lambda reason, host: self.log_refusal((host, reason), f"{reason}, from {host}"),
             )
-        self._server, bound = await listen(self._handshakes or make, address, BACKLOG)
-        return bound
+        self._servers = await listen(self._handshakes or make, addresses, BACKLOG)
+        return bound_address(self._servers[0])
 
     async def close(self) -> None:
         """Stop listening and close every connection; none of them is reported as reset."""
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
         if self._handshakes is not None:
             await self._handshakes.close()
         for unauthenticated in tuple(self.unauthenticated):

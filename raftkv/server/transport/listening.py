@@ -1,28 +1,83 @@
 """Listening sockets of the client port and the peer port."""
 
 import asyncio
+import errno
 import os
 import socket
-from typing import Callable
+from typing import Any, Callable, Final, Sequence
 
+from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import LISTENING_SOCKET, join_address, split_address
+
+_BOTH_FAMILIES: Final = ("::", "*")
+_IPV4_WILDCARD: Final = "0.0.0.0"
+_REPAIRS: Final = {
+    errno.EADDRINUSE: "stop the program that has this port, or give listen, listen_peer and listen_metrics free ones",
+    errno.EADDRNOTAVAIL: "name only addresses of this machine; one that leads here from outside belongs in advertise "
+    "or advertise_peer",
+    errno.EACCES: "use a port from 1024 on",
+}
 
 
 async def listen(
-    factory: Callable[[], asyncio.Protocol], address: str, backlog: int, sock: socket.socket | None = None
-) -> tuple[asyncio.Server, str]:
-    """Listen on HOST:PORT, or on `sock`.
+    factory: Callable[[], asyncio.Protocol], addresses: Sequence[str], backlog: int, sock: socket.socket | None = None
+) -> list[asyncio.Server]:
+    """Listen on every HOST:PORT, or on none of them. Port 0 takes a free one. `sock` is bound to the first address.
 
-    Port 0 takes a free one. Returns the bound address, too. Raises OSError or ConfigError.
+    The addresses may overlap, as a name and its IP address do, or a wildcard and any other. Raises ConfigError.
     """
-    host, port = split_address(address)
-    sock = sock or bind_all_addresses(host, port)
     loop = asyncio.get_running_loop()
-    if sock is None:
-        server = await loop.create_server(factory, host, port, backlog=backlog)
-    else:
-        server = await loop.create_server(factory, sock=sock, backlog=backlog)
-    return server, join_address(*server.sockets[0].getsockname()[:2])
+    servers: list[asyncio.Server] = []
+    if sock is not None:
+        servers.append(await loop.create_server(factory, sock=sock, backlog=backlog))
+        addresses = addresses[1:]
+    # The system refuses an address that another socket covers. So the widest go first, and covered ones need no socket.
+    for host, port in sorted(map(split_address, addresses), key=lambda address: _narrowness(address[0])):
+        try:
+            if host in _BOTH_FAMILIES:
+                if not _is_covered(host, port, servers):
+                    both = bind_all_addresses(host, port)
+                    servers.append(await loop.create_server(factory, sock=both, backlog=backlog))
+            elif hosts := [one for one in await _resolve(host) if not _is_covered(one, port, servers)]:
+                servers.append(await loop.create_server(factory, hosts, port, backlog=backlog))
+        except (OSError, UnicodeError) as error:  # UnicodeError: a name with an empty or overlong label
+            for server in servers:
+                server.close()
+            raise ConfigError(f"cannot listen on {join_address(host, port)}: {_with_repair(error)}") from error
+    return servers
+
+
+def bound_address(server: asyncio.Server) -> str:
+    """HOST:PORT of its first socket."""
+    return join_address(*server.sockets[0].getsockname()[:2])
+
+
+def _narrowness(host: str) -> int:
+    return 0 if host in _BOTH_FAMILIES else 1 if host in (_IPV4_WILDCARD, "0") else 2
+
+
+async def _resolve(host: str) -> list[str]:
+    """The IP addresses of a host, each once. Raises OSError."""
+    found = await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    return list(dict.fromkeys(_numeric_host(info[4]) for info in found))
+
+
+def _numeric_host(address: Any) -> str:
+    """The host of a socket address, with the interface if it is link-local."""
+    return socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
+
+
+def _is_covered(host: str, port: int, servers: Sequence[asyncio.Server]) -> bool:
+    """Whether one of the servers accepts the connections to this IP address or wildcard."""
+    names = [sock.getsockname() for server in servers for sock in server.sockets]
+    bound = {_numeric_host(name) for name in names if name[1] == port}
+    return host in bound or "::" in bound or (":" not in host and _IPV4_WILDCARD in bound)
+
+
+def _with_repair(error: OSError | UnicodeError) -> str:
+    if isinstance(error, socket.gaierror | UnicodeError):
+        return f"the name cannot be resolved ({error}); correct it, or use an IP address"
+    return f"{os.strerror(error.errno).lower()}; {_REPAIRS[error.errno]}" if error.errno in _REPAIRS else str(error)
 
 
 def bind_all_addresses(host: str, port: int) -> socket.socket | None:
@@ -32,14 +87,14 @@ def bind_all_addresses(host: str, port: int) -> socket.socket | None:
 
     asyncio would open an IPv6 socket without IPv4, unlike other servers. Where there is no IPv6, "*" means IPv4.
     """
-    if host not in ("::", "*"):
+    if host not in _BOTH_FAMILIES:
         return None
     try:
         sock = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=socket.has_dualstack_ipv6())
     except OSError:
         if host == "::":
             raise
-        sock = socket.create_server(("0.0.0.0", port))
+        sock = socket.create_server((_IPV4_WILDCARD, port))
     sock.setblocking(False)
     return sock
 

@@ -504,12 +504,12 @@ class PeerTransport:
         self._dropped_to: set[NodeId] = set()
         self._closed = False
 
-    async def start(self, address: str) -> str:
-        """Listen for peers on HOST:PORT; port 0 picks a free one.
+    async def start(self, *addresses: str) -> str:
+        """Listen for peers on each HOST:PORT; port 0 picks a free one.
 
-        Returns the bound address. Raises OSError, ConfigError.
+        Returns one bound address. Raises ConfigError.
         """
-        return await self._listener.start(address)
+        return await self._listener.start(*addresses)
 
     def set_peers(self, peers: Mapping[NodeId, str], names: Mapping[NodeId, str] | None = None) -> None:
         """Keep links to exactly these peers: node id -> "host:port".

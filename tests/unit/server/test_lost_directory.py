@@ -36,7 +36,7 @@ async def server(tmp_path, monkeypatch):
     flags = {"name": "n1", "data_dir": str(path), "initial_cluster": "n1=127.0.0.1:1"}
     limits = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": "256KiB", "RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}
     config = load_config(flags | {"heartbeat_ms": "25", "election_timeout_ms": "75"}, limits, directory=tmp_path)
-    config = replace(config, listen="127.0.0.1:0", listen_peer="127.0.0.1:0")
+    config = replace(config, listen=("127.0.0.1:0",), listen_peer=("127.0.0.1:0",))
     loop = asyncio.get_running_loop()
     with DataDirectory(path) as directory:
         membership = await prepare_membership(config, directory)

@@ -46,8 +46,8 @@ def test_defaults(tmp_path: Path) -> None:
         name="n1",
         data_dir="/var/lib/raftkv",
         cluster_name="default",
-        listen="127.0.0.1:2379",
-        listen_peer="127.0.0.1:2380",
+        listen=("127.0.0.1:2379",),
+        listen_peer=("127.0.0.1:2380",),
         advertise="127.0.0.1:2379",
         advertise_peer="127.0.0.1:2380",
         initial_cluster={},
@@ -75,7 +75,7 @@ def test_defaults(tmp_path: Path) -> None:
         grpc_keepalive_timeout_ms=20_000,
         grpc_keepalive_ms_min=5_000,
         allow_insecure_peers=False,
-        listen_metrics=None,
+        listen_metrics=(),
         self_repair=True,
         priority=0,
         limits=DEFAULT_LIMITS,
@@ -304,6 +304,49 @@ def test_wildcards_need_an_advertised_address(tmp_path: Path, wildcard: str) -> 
 
 def test_settings_that_contradict_each_other(tmp_path: Path) -> None:
     assert "must differ from --listen" in refusal(tmp_path, "--listen-peer", "127.0.0.1:2379")
+
+
+@pytest.mark.parametrize("name", ["listen", "listen_peer", "listen_metrics"])
+def test_several_addresses_to_listen_on(tmp_path: Path, name: str) -> None:
+    setting, text = BY_NAME[name], "10.0.0.1:7, [::1]:7,10.0.0.1:07"
+    for config in (
+        load(tmp_path, setting.flag, text),
+        load(tmp_path, environment={setting.variable: text}),
+        load(tmp_path, file=f'{name} = "{text}"'),
+        load(tmp_path, file=f'{name} = ["10.0.0.1:7", "[::1]:7"]'),
+    ):
+        assert getattr(config, name) == ("10.0.0.1:7", "[::1]:7")
+    for wrong in ('"a:1,"', '"a:1,b"', '"a:1 b:1"', '"a:1,http://b:1"', "[]", '["a:1", 2]', '["a:1,b:1"]'):
+        assert refusal(tmp_path, file=f"{name} = {wrong}").startswith(f"{setting.flag} (from ")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "advertised"),
+    [
+        ("10.0.0.1 127.0.0.1", "10.0.0.1"),
+        ("127.0.0.1 10.0.0.1 10.0.0.2", "10.0.0.1"),
+        ("localhost [::1] n1", "n1"),
+        ("127.0.0.2 127.0.0.1", "127.0.0.2"),
+        ("10.0.0.1 0.0.0.0", "10.0.0.1"),
+    ],
+)
+def test_loopback_is_advertised_only_if_there_is_nothing_else(tmp_path: Path, hosts: str, advertised: str) -> None:
+    client, peer = (",".join(f"{host}:{port}" for host in hosts.split()) for port in (1, 2))
+    config = load(tmp_path, "--listen", client, "--listen-peer", peer)
+    assert (config.advertise, config.advertise_peer) == (f"{advertised}:1", f"{advertised}:2")
+
+
+def test_loopback_is_not_advertised_in_place_of_a_wildcard(tmp_path: Path) -> None:
+    assert "is the wildcard 0.0.0.0:2" in refusal(tmp_path, "--listen", "127.0.0.1:1,0.0.0.0:2")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("--listen", "--listen-peer"), ("--listen", "--listen-metrics"), ("--listen-peer", "--listen-metrics")],
+)
+def test_two_ports_share_no_address(tmp_path: Path, first: str, second: str) -> None:
+    message = refusal(tmp_path, first, "a:1,b:1", second, "c:1,b:1")
+    assert message == f'{second}: must differ from {first}, is "b:1" too'
 
 
 def test_a_member_may_join_through_several_addresses(tmp_path: Path) -> None:

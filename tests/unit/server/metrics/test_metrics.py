@@ -59,7 +59,7 @@ async def server(tmp_path):
     config = load_config(
         flags | {"heartbeat_ms": "25"}, {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": "4MiB"}, directory=tmp_path
     )
-    config = replace(config, listen="127.0.0.1:0", listen_peer="127.0.0.1:0")
+    config = replace(config, listen=("127.0.0.1:0",), listen_peer=("127.0.0.1:0",))
     loop = asyncio.get_running_loop()
     with DataDirectory(tmp_path) as directory:
         membership = await prepare_membership(config, directory)

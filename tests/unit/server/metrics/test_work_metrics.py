@@ -12,7 +12,7 @@ from tests.unit.server.metrics.test_metrics import scrape, server  # noqa: F401
 
 
 def endpoint_of(server):  # noqa: F811
-    return f"127.0.0.1:{server.client_port._server.sockets[0].getsockname()[1]}"
+    return f"127.0.0.1:{server.client_port._servers[0].sockets[0].getsockname()[1]}"
 
 
 def work_of(server):  # noqa: F811

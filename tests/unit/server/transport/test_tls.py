@@ -82,7 +82,7 @@ class Port:
             handshakes_max=lambda: self.handshakes_max,
             on_refused=lambda reason, host: self.refused.append(f"{host}: {reason}"),
         )
-        self.server, _ = await listen(self.handshakes, "127.0.0.1:0", 10)
+        (self.server,) = await listen(self.handshakes, ["127.0.0.1:0"], 10)
         self.port = self.server.sockets[0].getsockname()[1]
         return self
 
