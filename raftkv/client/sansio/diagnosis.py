@@ -3,7 +3,7 @@
 SANS-IO.
 """
 
-from typing import Any, Container, Mapping, NamedTuple, Sequence
+from typing import Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
 from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET, WAITS_TO_JOIN
@@ -61,6 +61,7 @@ REPAIRS_WITH_MAJORITY = {
 """Like REPAIRS, for those that delete data. They are given only while a healthy majority has that data."""
 REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
 
+CORRECT_NAME = "correct the name in --endpoints or in the member's advertise, or how this machine resolves names"
 CLIENT_REPAIRS = {
     "client_connections_max": (
         "close clients of this member, or raise its limit of open files and client_connections_max"
@@ -85,15 +86,16 @@ CLIENT_REPAIRS = {
     "no TLS: ip address mismatch": "use an address that is in the member's certificate, or renew it with this address",
     "no TLS:": "correct --cacert: it must have the CA of the member's certificate",
     "CA file": "correct --cacert: it must have the CA of the member's certificate",
-    "name or service not known": "correct the name in --endpoints, or how this machine resolves names",
-    "name resolution": "correct the name in --endpoints, or how this machine resolves names",
+    "name or service not known": CORRECT_NAME,
+    "name resolution": CORRECT_NAME,
 }
 """By a part of the reason why this client cannot ask a member that may work. The first one that fits counts."""
 
 
 START_AGAIN = (
     "start it again. If it is a service: `systemctl restart raftkv`; in compose: `docker compose up -d`; "
-    "in Kubernetes, its pod restarts by itself; with raftkv dev, its terminal shows the command"
+    "in Kubernetes, its pod restarts by itself; with raftkv dev, its terminal shows the command. "
+    "If it runs already, check that its advertise leads to its listen"
 )
 
 
@@ -104,6 +106,14 @@ class Finding(NamedTuple):
     subject: str
     text: str
     repair: str
+
+
+class _Links(NamedTuple):
+    """What the members that answer say about their connections with another one. Before 0.3.3 they say nothing."""
+
+    connected_to: list[str]  # the names of those to which it has connected
+    address: str  # the peer address at which they try it
+    error: str  # why one of them cannot connect to it
 
 
 def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
@@ -122,7 +132,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *(finding for row in answering for finding in _resources(row)),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *_near_limits(answering),
-        *_membership(members, {row["id"] for row in answering}, has_majority),
+        *_membership(members, answering, has_majority),
         *_versions(answering),
     ]
 
@@ -151,9 +161,30 @@ def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[M
     return len(voters & healthy) > len(voters) // 2
 
 
+def _links(rows: Sequence[Mapping[str, Any]], member_id: int) -> _Links:
+    links = [(row["name"], link) for row in rows for link in row.get("peers", ()) if link["id"] == member_id]
+    # Those to which it has connected know the address that it announces now; the others may have an older one.
+    links.sort(key=lambda named: (not named[1]["has_connected"], not named[1]["error"]))
+    first = links[0][1] if links else {"address": "", "error": ""}
+    return _Links([name for name, link in links if link["has_connected"]], first["address"], first["error"])
+
+
+def _wrong_peer_address(subject: str, links: _Links) -> Finding:
+    text = (
+        f"has connected to {', '.join(sorted(links.connected_to))}, "
+        f"but is not reached at its peer address {links.address}: {links.error}"
+    )
+    repair = (
+        "restart it with an advertise_peer that leads to its listen_peer, and keep its data directory. "
+        "If the address is right, check the network, and that its certificate is valid for this address"
+    )
+    return Finding(PROBLEM, subject, text, repair)
+
+
 def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool) -> list[Finding]:
-    # A founder that has never run in this cluster has no address. If it has data, that is of an older cluster.
-    never_ran = {member.id for member in members if not member.address}
+    # A member's client address is recorded once it follows a leader. Without one, it may run all the same. If such a
+    # founder has data, that is of an older cluster.
+    never_followed = {member.id for member in members if not member.address}
     announced = {member.id for member in members if not member.address and not member.voter}
     found = []
     for row in rows:
@@ -170,12 +201,24 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_ma
         if own:
             found.append(Finding(PROBLEM, subject, f"cannot be asked: {reason}", own))
             continue
+        links = _links(rows, row["id"])
         if members and not row["id"]:
             repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
-        elif row["id"] in never_ran or reason == "no address is known":
+        elif row["id"] in never_followed or reason == "no address is known":
+            if links.connected_to and links.error:
+                found.append(_wrong_peer_address(subject, links))
+                continue
             repair = (
-                "it has never run in this cluster: start it. If it is refused, do not empty it: "
+                "it has not reported to this cluster yet. If it does not run, start it. If it runs, check that the "
+                f"others reach it at {links.address or 'its peer address'} (advertise_peer, initial_cluster). "
+                "If it is refused, do not empty it: "
                 "it may have the only copy of an older cluster's data, and its log says what to do"
+            )
+        elif links.connected_to and not links.error and "refused" in reason.lower():
+            # Only a refusal: the connections of a process that hangs, or of a machine that is gone, stay for a while.
+            repair = (
+                f"it is connected with {', '.join(sorted(links.connected_to))}, so it runs: correct --endpoints, "
+                "or restart it with an advertise that leads to its listen"
             )
         else:
             repair = START_AGAIN
@@ -353,7 +396,8 @@ def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
             row["name"],
             "answers clients, but has no connection to the leader",
             "check the network between the members, and that they reach it at "
-            f"{addresses.get(row['id'], 'its peer address')} (advertise_peer, initial_cluster)",
+            f"{_links(answering, row['id']).address or addresses.get(row['id'], 'its peer address')} "
+            "(advertise_peer, initial_cluster)",
         )
         for row in answering
         if _codes(row) & {"no_leader", "no_quorum"}
@@ -432,15 +476,23 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
     return found
 
 
-def _membership(members: Sequence[Member], answering: Container[int], has_majority: bool) -> list[Finding]:
+def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
     found = []
     for member in members:
         name = member.name or member.peer_address
-        if not member.address and not member.voter and member.id not in answering:
-            repair = "start it with --join"
+        links = _links(answering, member.id)
+        is_unknown = not (member.address or member.voter or any(row["id"] == member.id for row in answering))
+        if is_unknown and links.connected_to and links.error:
+            found.append(_wrong_peer_address(name, links))
+        elif is_unknown and not links.connected_to:
+            repair = "if it does not run, start it with --join"
             if has_majority:
                 repair += f", or run `raftkv member remove {member.name or member.id}`"
-            found.append(Finding(NOTICE, name, "was added and has never started", repair))
+            repair += (
+                f". If it runs, see its log, and check that the others reach it at {member.peer_address} "
+                "(advertise_peer)"
+            )
+            found.append(Finding(NOTICE, name, "was added and has not reported to the cluster yet", repair))
         elif not member.voter:
             repair = (
                 "it gets its vote once it has caught up; if it was added with --learner: "

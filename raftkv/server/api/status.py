@@ -226,8 +226,20 @@ class MemberStatusView:
             "priority": self._member.config.priority,
             "cluster_id": f"{self._cluster_id:x}",
             "cluster_name": self._member.cluster_name,
+            "peers": self._peers(),
             "errors": self.errors(),
         }
+
+    def _peers(self) -> list[dict[str, Any]]:
+        """For each other member: the address at which this one tries it, why that fails, and whether it has connected
+        to this one.
+        """
+        peers = self._member.peers
+        connected = peers.advertised_addresses()
+        return [
+            {"id": node_id, "address": link.address, "error": link.last_error, "has_connected": node_id in connected}
+            for node_id, link in sorted(peers.statistics().items())
+        ]
 
     def limit_conflicts(self) -> list[tuple[str, str]]:
         """Where this member's configuration disagrees with the limits of the cluster, each with its repair."""

@@ -104,7 +104,7 @@ def test_a_healthy_cluster_has_no_findings():
             "check the disk and the memory",
         ),
         ([row(1, "leader"), row(2, version="0.1.0")], MEMBERS, "0.1.0, 0.2.0", "upgrade"),
-        (HEALTHY, [*MEMBERS, member(4, address="", voter=False)], "never started", "raftkv member remove n4"),
+        (HEALTHY, [*MEMBERS, member(4, address="", voter=False)], "not reported", "raftkv member remove n4"),
         (HEALTHY, [*MEMBERS, member(4, voter=False, learner=True)], "has no vote", "raftkv member promote n4"),
         (HEALTHY, [*MEMBERS, member(4)], "4 voters tolerate the loss of 1", "add a member"),
         ([row(1, "leader")], [member(1)], "one voter", "--join"),
@@ -191,6 +191,53 @@ def test_a_member_that_joins_is_not_reported_as_missing():
     joining = member(2, address="", voter=False, learner=True)
     (found,) = diagnose([row(1, "leader"), row(2, "learner")], [member(1), joining])
     assert found.text == "has no vote"
+
+
+def linked(number: int, *, has_connected: bool, error: str = "") -> list[dict[str, Any]]:
+    """The rows of the other healthy members, with what they say about this one."""
+    peers = [{"id": number, "address": "tried:2380", "error": error, "has_connected": has_connected}]
+    return [one | {"peers": peers} for one in HEALTHY if one["id"] != number]
+
+
+ADDED = member(4, address="", voter=False, learner=True)
+NO_ADDRESS = {"role": "unreachable", "errors": ["no address is known"]}
+
+
+@pytest.mark.parametrize(
+    ("number", "members"),
+    [(4, [*MEMBERS, ADDED]), (3, [*MEMBERS[:2], member(3, address="")]), (4, [])],
+    ids=["added", "founder", "without the member table"],
+)
+def test_a_member_that_has_not_reported_may_run_at_another_address(number, members):
+    own = row(number, **NO_ADDRESS)
+    (found,) = diagnose([*linked(number, has_connected=True, error="refused"), own], members)
+    assert (found.level, found.subject) == ("problem", f"n{number}")
+    assert "is not reached at its peer address tried:2380: refused" in found.text
+    assert "advertise_peer" in found.repair
+    assert "remove" not in found.repair
+    older_versions = [one for one in HEALTHY if one["id"] != number]
+    for others in (linked(number, has_connected=False, error="refused"), older_versions):
+        (found,) = diagnose([*others, own], members)
+        assert "never" not in found.text + found.repair
+        assert re.search("f it does not run, start it.*If it runs, .*advertise_peer", found.repair)
+
+
+def test_a_new_member_that_is_connected_both_ways_catches_up():
+    (found,) = diagnose([*linked(4, has_connected=True), row(4, **NO_ADDRESS)], [*MEMBERS, ADDED])
+    assert found.text == "has no vote"
+
+
+def test_a_member_with_a_wrong_client_address_is_not_told_to_start():
+    (found,) = diagnose([*linked(3, has_connected=True), row(3, **SILENT)], MEMBERS)
+    assert found.repair.startswith("it is connected with n1, n2, so it runs")
+    assert "remove" not in found.repair
+    (found,) = diagnose([*linked(3, has_connected=True), row(3, "unreachable", errors=["timed out"])], MEMBERS)
+    assert "if the process hangs" in found.repair
+
+
+def test_a_member_that_has_moved_is_tried_at_its_new_address():
+    (found,) = diagnose([*linked(3, has_connected=True, error="refused"), row(3, errors=["no_quorum"])], MEMBERS)
+    assert "reach it at tried:2380" in found.repair
 
 
 def test_a_leader_that_this_client_cannot_ask_is_a_leader():
