@@ -12,6 +12,7 @@
 #   RAFTKV_WHEELS          a folder below the project with finished wheels; then nothing is downloaded
 #   RAFTKV_COMPILE         1 compiles the server, which takes a few minutes; 0 does not (1)
 #   RAFTKV_CLUSTER_NAME    members and clients of another name are refused (raftkv)
+#   RAFTKV_JOIN_USER       NAME:PASSWORD of a user with the role root, for a member that joins a cluster with users
 #   RAFTKV_PUBLISH         host address of the client ports (127.0.0.1); 0.0.0.0 only behind a firewall, or with users and TLS
 #   RAFTKV_PORT_N1 ...     client ports on the host (2379, 2381, 2383); peer ports are not published
 #   RAFTKV_NOFILE          open files of a member (65536); lower it after "error setting rlimits"
@@ -56,6 +57,7 @@ x-settings: &settings
   # unless it answers at an address in RAFTKV_JOIN. So a member that has lost its volume joins again, after `member remove`.
   RAFTKV_INITIAL_CLUSTER: n1=n1:2380,n2=n2:2380,n3=n3:2380
   RAFTKV_JOIN: n1:2379,n2:2379,n3:2379
+  RAFTKV_JOIN_USER: ${RAFTKV_JOIN_USER:-}
 
 services:
   n1:

@@ -68,6 +68,8 @@ FILE_NAME: Final = "joining.json"
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 # Errors that a retry does not change.
 _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
+# Their messages are meant for clients, whose options a member does not have.
+_LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
 
 
 class NoMembership(enum.Enum):
@@ -171,10 +173,9 @@ async def join(
             if answer[0] == OK:
                 return _save(config, directory, incarnation, answer[1])
             refusal = error_of(answer)
-            if isinstance(refusal, UserEmpty | AuthFailed | PermissionDenied):
+            if isinstance(refusal, _LOGIN_REFUSED):
                 raise type(refusal)(
-                    f"{address} does not let this member join ({refusal.code}): the cluster has users, so set join_user"
-                    " (--join-user, RAFTKV_JOIN_USER) to NAME:PASSWORD of a user with the role root"
+                    f"{address} does not let this member join ({refusal.code}): {_login_advice(refusal, config)}"
                 )
             if _is_final(refusal, config):
                 raise refusal
@@ -199,6 +200,19 @@ def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
     if isinstance(refusal, MembershipRefused) and config.initial_cluster:
         return False
     return isinstance(refusal, _FINAL)
+
+
+def _login_advice(refusal: RaftKVError, config: DaemonConfig) -> str:
+    if config.join_user is None:
+        cause = "the cluster has users"
+    elif isinstance(refusal, PermissionDenied):
+        cause = "the user in join_user lacks the role root"
+    else:
+        cause = "the name or password in join_user is wrong (a restored cluster has the users of its backup)"
+    return (
+        f"{cause}, so set join_user (--join-user, RAFTKV_JOIN_USER) to NAME:PASSWORD of a user with the role root, "
+        "and start this member again"
+    )
 
 
 def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
@@ -256,6 +270,11 @@ async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
                 and (row["name"] == config.name or (not row["name"] and row["peer_address"] == config.advertise_peer))
                 for row in answer[1]
             )
+        if isinstance(refusal := error_of(answer), _LOGIN_REFUSED):
+            log.warning(
+                "%s does not say whether this member was added again: %s", address, _login_advice(refusal, config)
+            )
+            break
     return False
 
 
