@@ -29,6 +29,9 @@ from raftkv_jepsen.workloads.base import Workload
 
 APPLIED_EQUAL_S = 30.0
 INTERRUPTED_RUN = "the run"
+# Tests that need a Docker engine look for these texts in the output.
+NODES_READY = "nodes are ready"
+WAS_INTERRUPTED = "it was interrupted: no healing and no final reads"
 
 
 @dataclass(slots=True)
@@ -113,7 +116,7 @@ def run(options: Options) -> Result:
         except KeyboardInterrupt:
             result.ended_ns = result.ended_ns or recorder.now_ns()
             result.verdicts.append(Verdict(INTERRUPTED_RUN))
-            result.verdicts[-1].mark_unknown("it was interrupted: no healing and no final reads")
+            result.verdicts[-1].mark_unknown(WAS_INTERRUPTED)
     result.operations, result.faults = history.operations, history.faults
     result.verdicts += workloads.judge(result.operations)
     return result
@@ -144,7 +147,7 @@ def _run_cluster(
     )
     context = _nemesis_context(options, testbed, client_runner, progress)
     schedule = Schedule(context, kinds, recorder, recovery_s=options.recovery_s)
-    progress.say(f"{len(testbed.cluster.nodes)} nodes are ready, seed {options.seed}")
+    progress.say(f"{len(testbed.cluster.nodes)} {NODES_READY}, seed {options.seed}")
     client_runner.start()
     began_s = time.monotonic()
     try:

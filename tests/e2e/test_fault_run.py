@@ -11,14 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_jepsen.machines.compose import OWNER_LABEL, PREFIX
+from raftkv_jepsen.machines.containers import NOT_HERE
 from raftkv_jepsen.machines.waiting import wait_until
+from raftkv_jepsen.runner import NODES_READY, WAS_INTERRUPTED
 
 from .conftest import IMAGE
 from .harness.compose import ComposeCluster
 
 pytestmark = pytest.mark.e2e
 
-LABEL = "raftkv.jepsen.owner"
 FAULTS = ("kill-leader", "pause", "restart", "partition-leader", "partition-answers", "clock-jump", "crash-point")
 NOT_THERE = {"clock-jump", "crash-point"}
 RUN_S = 600.0
@@ -37,9 +39,9 @@ def environment(built: ComposeCluster) -> dict[str, str]:
 def left(built: ComposeCluster) -> list[str]:
     """Of all runs of the harness: containers by their label, networks and volumes by their names."""
     docker = built.engine.docker
-    found = docker("ps", "--all", "--quiet", "--filter", f"label={LABEL}").split()
+    found = docker("ps", "--all", "--quiet", "--filter", f"label={OWNER_LABEL}").split()
     for kind in ("network", "volume"):
-        found += docker(kind, "ls", "--filter", "name=raftkv-jepsen-", "--format", "{{.Name}}").split()
+        found += docker(kind, "ls", "--filter", f"name={PREFIX}", "--format", "{{.Name}}").split()
     return found
 
 
@@ -57,8 +59,8 @@ def test_containers_keep_their_promises_under_faults(built: ComposeCluster, proj
     assert summary["faults"] > 0, "nothing was injected"
     if os.geteuid() == 0 and built.engine.is_private:
         assert summary["skipped"].keys() == NOT_THERE, told
-    assert all("not available with compose" in summary["skipped"][name] for name in NOT_THERE)
-    assert "not available with compose" in (tmp_path / "report.html").read_text()
+    assert all(NOT_HERE in summary["skipped"][name] for name in NOT_THERE)
+    assert NOT_HERE in (tmp_path / "report.html").read_text()
     for member in ("n1", "n2", "n3"):
         assert " raftkv" in (tmp_path / f"{member}.log").read_text(), "every member's log is kept"
     assert left(built) == []
@@ -70,15 +72,13 @@ def test_a_run_that_is_interrupted_leaves_nothing(built: ComposeCluster, project
     with log.open("wb") as printed:
         run = subprocess.Popen(words, env=environment(built), cwd=tmp_path, stdout=printed, stderr=printed)
     try:
-        wait_until(
-            lambda: "nodes are ready" in log.read_text(), "the run to begin", deadline_s=RUN_S, seen=log.read_text
-        )
+        wait_until(lambda: NODES_READY in log.read_text(), "the run to begin", deadline_s=RUN_S, seen=log.read_text)
         assert len(left(built)) == 7, "three containers, three volumes, a network"
         run.send_signal(signal.SIGINT)
         assert run.wait(RUN_S) == 3, log.read_text()
     finally:
         run.kill()
         run.wait()
-    assert "broken off" in log.read_text()
+    assert WAS_INTERRUPTED in log.read_text()
     assert left(built) == []
     assert (tmp_path / "n1.log").exists()
