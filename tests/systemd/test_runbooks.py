@@ -124,7 +124,7 @@ def test_hourly_backups(machines: dict[str, Machine]) -> None:
     machines["n1"].run("mkdir /backup")
     machines["n1"].run("crontab -", given=line.replace("0 * * * *", "* * * * *"))
     saved = wait_until(
-        lambda: machines["n1"].ask("ls /backup/*").stdout, "a backup", deadline_s=CRON_SECONDS, interval_s=1.0
+        lambda: machines["n1"].ask("ls /backup/*.rkv").stdout, "a backup", deadline_s=CRON_SECONDS, interval_s=1.0
     )
     machines["n1"].run("crontab -r")
     machines["n1"].run(f"raftkv snapshot status {saved.split()[0]}")
