@@ -35,8 +35,7 @@ async def listen(
     for host, port in sorted(map(split_address, addresses), key=lambda address: _narrowness(address[0])):
         try:
             if host in _BOTH_FAMILIES:
-                if not _is_covered(host, port, servers):
-                    both = bind_all_addresses(host, port)
+                if not _is_covered(host, port, servers) and (both := bind_all_addresses(host, port)):
                     servers.append(await loop.create_server(factory, sock=both, backlog=backlog))
             elif hosts := [one for one in await _resolve(host) if not _is_covered(one, port, servers)]:
                 servers.append(await loop.create_server(factory, hosts, port, backlog=backlog))
@@ -69,9 +68,11 @@ def _numeric_host(address: Any) -> str:
 
 def _is_covered(host: str, port: int, servers: Sequence[asyncio.Server]) -> bool:
     """Whether one of the servers accepts the connections to this IP address or wildcard."""
-    names = [sock.getsockname() for server in servers for sock in server.sockets]
-    bound = {_numeric_host(name) for name in names if name[1] == port}
-    return host in bound or "::" in bound or (":" not in host and _IPV4_WILDCARD in bound)
+    sockets = [sock for server in servers for sock in server.sockets if sock.getsockname()[1] == port]
+    bound = {_numeric_host(sock.getsockname()): sock for sock in sockets}
+    if "::" in bound and not bound["::"].getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY):
+        return True
+    return host in bound or ("::" if ":" in host else _IPV4_WILDCARD) in bound
 
 
 def _with_repair(error: OSError | UnicodeError) -> str:

@@ -12,7 +12,7 @@ import pytest
 
 import raftkv
 from raftkv.common.limits import DEFAULT_LIMITS, Limits
-from raftkv.errors import Unreachable
+from raftkv.errors import ConfigError, Unreachable
 from raftkv.server.raft import messages as raft
 from raftkv.server.transport.frames import (
     Forward,
@@ -639,7 +639,7 @@ def test_a_taken_port_is_an_error(run: Run) -> None:
     async def scenario() -> None:
         one, two = Member(1), Member(2)
         async with members(one):
-            with pytest.raises(OSError, match="in use"):
+            with pytest.raises(ConfigError, match="in use"):
                 await two.start(one.address)
             await two.transport.close()
 
