@@ -5,13 +5,16 @@ process; the cluster checks the exact one.
 """
 
 import sys
-from typing import IO
+from contextlib import nullcontext
+from typing import IO, Iterator
 
-from raftkv.common.input_text import decode_text
+from raftkv.common.input_text import decode_lines, decode_text
 from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024
 LINE_BYTES_MAX = 1024 * 1024
+LONG_LINE_CHARACTERS_MAX = 100 * 1024 * 1024  # the largest value of any cluster, with a JSON escape for each byte
+CHUNK_BYTES = 256 * 1024
 
 
 def read_bytes(name: str = "-", *, bytes_max: int = BYTES_MAX) -> bytes:
@@ -37,6 +40,15 @@ def read_line() -> str:
     if len(data) > LINE_BYTES_MAX:
         raise Failed(f"{source('-')} has a line of more than {LINE_BYTES_MAX} bytes, the maximum")
     return as_text(data, source("-"))
+
+
+def read_lines(name: str = "-") -> Iterator[tuple[int, str]]:
+    """The numbered lines of a file of any size, or of standard input for `-`. Raises Failed and OSError."""
+    with nullcontext(standard_input()) if name == "-" else open(name, "rb") as file:
+        try:
+            yield from decode_lines(iter(lambda: file.read(CHUNK_BYTES), b""), LONG_LINE_CHARACTERS_MAX)
+        except ValueError as error:
+            raise Failed(f"{source(name)}: {error}") from None
 
 
 def as_text(data: bytes, name: str) -> str:

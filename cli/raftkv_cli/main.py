@@ -12,7 +12,7 @@ from typing import NamedTuple, Sequence
 from raftkv.errors import RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.output import is_interactive, lease_name, write_message
+from raftkv_cli.output import is_interactive, lease_name, silence_stdout, write_message
 from raftkv_cli.parse import (
     GLOBAL_OPTIONS,
     HELP,
@@ -254,10 +254,3 @@ def exit_os_error(name: str, error: OSError) -> int:
     silence_stdout()
     where = f"{error.filename}: " if error.filename else ""
     return print_error(name, f"{where}{error.strerror or error}", exit_codes.FAILED)
-
-
-def silence_stdout() -> None:
-    try:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except (OSError, ValueError):
-        pass  # no stdout to silence

@@ -63,6 +63,13 @@ def write_bytes(data: bytes) -> None:
     stdout.flush()
 
 
+def silence_stdout() -> None:
+    try:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except (OSError, ValueError):
+        pass  # no stdout to silence
+
+
 def write_line(text: str) -> None:
     """Writes one line of text, with unprintable characters escaped."""
     write_bytes(printable(text).encode() + b"\n")

@@ -10,6 +10,8 @@ VERBS: dict[str, tuple[str, str]] = {
     "del": ("delete", "delete a key or a range"),
     "watch": ("watch", "print changes as they happen"),
     "txn": ("txn", "run a conditional transaction"),
+    "export": ("export", "write keys as JSON lines, to compare, keep in git or import"),
+    "import": ("import_", "write the keys of an export into the cluster"),
     "lease": ("lease", "grant, renew, revoke and list leases"),
     "lock": ("lock", "run a command while holding a lock"),
     "semaphore": ("semaphore", "run a command while holding a share of a limited capacity"),

@@ -4,7 +4,10 @@ The errors are the end of a sentence that starts with the name of the source. Th
 secret.
 """
 
-from typing import Final
+import codecs
+from io import IncrementalNewlineDecoder
+from itertools import chain
+from typing import Final, Iterator
 
 _BOM: Final = "\ufeff"
 _QUOTES: Final = "\"'“”„‘’‚"
@@ -32,6 +35,46 @@ def decode_text(data: bytes) -> str:
             line = data.count(b"\n", 0, error.start) + 1
             raise ValueError(f"line {line} is not UTF-8 (byte 0x{data[error.start]:02x}): {_SAVE}") from None
     return text.removeprefix(_BOM).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def decode_lines(chunks: Iterator[bytes], characters_max: int) -> Iterator[tuple[int, str]]:
+    """As `decode_text` for a file of any size: its lines with their numbers, without their ends.
+
+    No chunk is empty, and the first one has the whole byte-order mark. Also raises ValueError for a line that is longer
+    than `characters_max`.
+    """
+    first = next(chunks, b"")
+    is_utf16 = first.startswith(_UTF16_BOMS)
+    # Invalid input becomes surrogates, so that the error can name its line.
+    encoding, errors = ("utf-16", "surrogatepass") if is_utf16 else ("utf-8", "surrogateescape")
+    decoder = IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+    number, pieces, length = 1, list[str](), 0
+    for chunk in chain([first], chunks, [b""]):
+        try:
+            text = decoder.decode(chunk, final=not chunk)
+        except UnicodeDecodeError:
+            raise ValueError(f"line {number} ends in the middle of a character of UTF-16") from None
+        for index, piece in enumerate(text.split("\n")):
+            if index:
+                yield number, "".join(pieces).removeprefix(_BOM)  # files that were joined have several marks
+                number, pieces, length = number + 1, [], 0
+            _check_characters(piece, number, is_utf16)
+            pieces.append(piece)
+            length += len(piece)
+            if length > characters_max:
+                raise ValueError(f"line {number} has more than {characters_max} characters, the maximum")
+    if length:
+        yield number, "".join(pieces).removeprefix(_BOM)
+
+
+def _check_characters(text: str, line: int, is_utf16: bool) -> None:
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        what = "UTF-16" if is_utf16 else f"UTF-8 (byte 0x{ord(text[error.start]) & 0xFF:02x})"
+        raise ValueError(f"line {line} is not {what}: {_SAVE}") from None
+    if "\0" in text:
+        raise ValueError(f"line {line} has a NUL byte, as UTF-16 without a byte-order mark has: {_SAVE}")
 
 
 def clean_value(text: str, *, is_secret: bool = False) -> str:

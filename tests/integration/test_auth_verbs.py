@@ -24,6 +24,8 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "del": (KEYS, "a/2"),
     "watch": (KEYS, "a/1 --rev 2 --limit 1"),
     "txn": (KEYS, "SCRIPT"),
+    "export": (KEYS, "a/"),
+    "import": (KEYS, "EXPORT"),
     "lease grant": (USER, "60"),
     "lease list": (USER, ""),
     "lease ttl": (KEYS, "7 --keys"),
@@ -161,6 +163,8 @@ def test_who_may(guarded, command, tmp_path):
     script = tmp_path / "txn"
     script.write_text("version(a/1) > 0\n\nput a/1 v\n")
     given = {"SCRIPT": str(script), "FILE": str(tmp_path / "backup"), "ADDRESS": guarded["n9"].peer_endpoint}
+    given["EXPORT"] = str(tmp_path / "export")
+    (tmp_path / "export").write_text('{"key": "a/imported", "value": "v"}\n')
     words = [given.get(word, word) for word in line.split()]
     if needs.login:
         assert refusal(guarded, command, words, None) == "user_empty"

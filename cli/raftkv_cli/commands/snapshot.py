@@ -6,22 +6,20 @@ raftkv[server].
 
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
-from time import monotonic
-from typing import Any, Callable, Mapping, Self
+from typing import Any, Callable, Mapping
 
 from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connect import open_client, require_raftkv
 from raftkv_cli.extras import names_missing_package
-from raftkv_cli.output import is_terminal, write_bytes, write_message
+from raftkv_cli.output import write_bytes, write_message
+from raftkv_cli.progress import ProgressLine
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
 
 CONNECTION_LIFETIME_SECONDS = 7 * 86_400
 BARE_SECONDS_MIN = 3600
-PROGRESS_SECONDS = 0.25
 NO_CHECKSUM = "this file has no checksum, so a changed value in it cannot be noticed"
 STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
 
@@ -100,40 +98,17 @@ def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None
     # Behind a load balancer, such as a Service of Kubernetes, a new connection may lead to a member without this
     # backup.
     with open_client(call.settings, connection_lifetime=CONNECTION_LIFETIME_SECONDS) as client, ProgressLine() as line:
+
+        def show(step: str, done_bytes: int, total_bytes: int) -> None:
+            line.show(f"{STEPS[step]}: {size_text(done_bytes)} of {size_text(total_bytes)}")
+
         try:
-            return client.backup(write, stale=is_stale, restart=restart, progress=line.show)
+            return client.backup(write, stale=is_stale, restart=restart, progress=show)
         except (NoQuorum, NotLeader) as error:
             if is_stale:
                 raise
             advice = "if the cluster cannot get a quorum, --stale saves what a member has"
             raise type(error)(f"{error.message}; {advice}") from None
-
-
-class ProgressLine:
-    """One line on standard error that shows the progress and disappears at the end, if that is a terminal."""
-
-    def __init__(self) -> None:
-        self._is_wanted = is_terminal()
-        self._next_at = monotonic() + PROGRESS_SECONDS
-        self._width = 0
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        if self._width:
-            self._replace("")
-
-    def show(self, step: str, done_bytes: int, total_bytes: int) -> None:
-        if self._is_wanted and monotonic() >= self._next_at:
-            self._next_at = monotonic() + PROGRESS_SECONDS
-            self._replace(f"{STEPS[step]}: {size_text(done_bytes)} of {size_text(total_bytes)}")
-
-    def _replace(self, text: str) -> None:
-        with suppress(OSError):  # the backup goes on without its terminal
-            sys.stderr.write(f"\r{text.ljust(self._width)}\r")
-            sys.stderr.flush()
-        self._width = len(text)
 
 
 def status(call: Call) -> None:

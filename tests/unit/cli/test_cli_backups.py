@@ -13,8 +13,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
 from raftkv.wire.backup import trailer
 from raftkv.wire.settings import Settings
-from raftkv_cli import backup_folder
-from raftkv_cli.commands import snapshot
+from raftkv_cli import backup_folder, progress
 
 DAY_S = 86_400
 OURS, OTHER, THIRD = 1, 2, 3
@@ -84,9 +83,9 @@ def test_only_parts_that_nobody_writes_are_deleted(folder):
 
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_progress_is_shown_only_on_a_terminal_and_wiped_at_the_end(monkeypatch, capsys, is_terminal):
-    monkeypatch.setattr(snapshot, "is_terminal", lambda: is_terminal)
-    monkeypatch.setattr(snapshot, "PROGRESS_SECONDS", 0)
-    with snapshot.ProgressLine() as line:
-        line.show("download", 512 * MIB, 3072 * MIB)
+    monkeypatch.setattr(progress, "is_terminal", lambda: is_terminal)
+    monkeypatch.setattr(progress, "PROGRESS_SECONDS", 0)
     text = "downloading: 512.0 MiB of 3.0 GiB"
+    with progress.ProgressLine() as line:
+        line.show(text)
     assert capsys.readouterr().err == (f"\r{text}\r\r{' ' * len(text)}\r" if is_terminal else "")

@@ -1,0 +1,187 @@
+"""`raftkv import [FILE]`: writes the keys of an export.
+
+It makes three passes: it reads and checks all lines, compares them with the cluster, and writes those that differ. Only
+the last pass changes keys.
+"""
+
+import sys
+from collections import Counter
+from itertools import islice
+from typing import Iterator
+
+from raftkv.client.results import KeyValue
+from raftkv.common.printable import json_line
+from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv_cli.call import Call, one_row
+from raftkv_cli.connect import is_etcd, open_client
+from raftkv_cli.import_file import CHANGE, CREATE, SKIP, UNCHANGED, ImportFile, open_import_file
+from raftkv_cli.import_target import Target
+from raftkv_cli.input import source
+from raftkv_cli.key_lines import Record, internal_keys_note, keys_text
+from raftkv_cli.output import named_bytes, readable, shortened, write_bytes, write_message
+from raftkv_cli.progress import ProgressLine
+from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, positive_seconds
+
+NOTHING_CHANGED = "nothing was changed"
+PRINTED_AT_ONCE = 1_000
+
+
+def run(call: Call) -> None:
+    name = call.arguments.get("FILE", "-")
+    if not name:
+        raise UsageError("FILE is empty")
+    if "FILE" not in call.arguments and sys.stdin is not None and sys.stdin.isatty():
+        raise UsageError("FILE is missing: name a file, or pipe an export into this command")
+    # On etcd, a session needs rights on keys of its own, which a user of one prefix does not have.
+    client = call.opened.enter_context(open_client(call.settings, session=not is_etcd(call.settings)))
+    file = call.opened.enter_context(open_import_file(name))
+    target = Target(client, file.place, call.seconds("--lease-ttl"))
+    try:
+        with ProgressLine() as progress:
+            file.read(progress)
+            counts, notes = compare(call, file, target, progress)
+    except Failed as error:
+        raise Failed(f"{error}; {NOTHING_CHANGED}") from None
+    except RaftKVError as error:
+        # A trial write changes nothing, whatever became of it.
+        raise type(error)(f"{error.message}; {NOTHING_CHANGED}", may_have_happened=False) from None
+    except KeyboardInterrupt:
+        write_message(call.verb, f"interrupted; {NOTHING_CHANGED}")
+        raise
+    if not call.flag("--dry-run"):
+        write(file, target, counts[CREATE] + counts[CHANGE])
+    if not file.count:
+        notes.append(f"{source(name)} has no keys to import")
+    if file.internal_count:
+        notes.append(internal_keys_note(file.internal_count))
+    if file.has_revisions:
+        notes.append("the revisions and versions in the file are not imported: the cluster assigns its own")
+    for note in notes:
+        write_message(call.verb, note)
+    show(call, file, counts)
+
+
+def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine) -> tuple[Counter[str], list[str]]:
+    """Notes the action for each key that differs. Returns the number of keys by action, and messages for the user.
+
+    Raises Failed and RaftKVError for a line that cannot be imported.
+    """
+    counts: Counter[str] = Counter()
+    notes: list[str] = []
+    takes_leased, may_write = "--lease-ttl" in call.options, True
+    first_skipped: Record | None = None
+    for batch in target.batches(file.records()):
+        found = target.read([record for record in batch if takes_leased or not record.is_leased])
+        actions = [
+            (action_for(record, found[record.key], file) if record.key in found else SKIP, record) for record in batch
+        ]
+        try:
+            if may_write:
+                target.try_write([record for action, record in actions if action in (CREATE, CHANGE)])
+        except PermissionDenied as error:
+            if not call.flag("--dry-run"):
+                raise
+            may_write = False  # a review needs only the right to read
+            notes.append(f"this user could not run the import: {error.message}")
+        file.note_actions((record.line, action) for action, record in actions if action != UNCHANGED)
+        first_skipped = first_skipped or next((record for action, record in actions if action == SKIP), None)
+        counts.update(action for action, _ in actions)
+        progress.show(f"comparing: {counts.total()} of {keys_text(file.count)}")
+    if first_skipped is not None:
+        first = f"the first is {shortened(readable(first_skipped.key))} in line {first_skipped.line}"
+        why = "the cluster has other keys of these names" if takes_leased else "--lease-ttl SECONDS imports such keys"
+        notes.append(f"skipped {keys_text(counts[SKIP])} with a lease ({first}): {why}")
+    return counts, notes
+
+
+def action_for(record: Record, stored: KeyValue | None, file: ImportFile) -> str:
+    """An existing key never gains or loses a lease: it would be deleted later, or hold its lock for ever."""
+    if stored is None:
+        return CREATE
+    if record.is_leased:
+        return UNCHANGED if stored.lease and stored.value == record.value else SKIP
+    if stored.lease:
+        raise Failed(
+            f"{file.place(record.line)}: {shortened(readable(record.key))} has a lease in the cluster, and the import "
+            "would make it permanent: remove the line, or delete the key first"
+        )
+    return UNCHANGED if stored.value == record.value else CHANGE
+
+
+def write(file: ImportFile, target: Target, total: int) -> None:
+    """Raises Failed and RaftKVError, which say how far it came."""
+
+    def state() -> str:
+        done = f"{target.written_count} of {keys_text(total)} are written"
+        if target.written_count:
+            done += f", up to line {target.written_line}"
+        return f"{done}; run the same import again to write the rest"
+
+    try:
+        with ProgressLine() as progress:
+            for batch in target.batches(record for action, record in file.actions() if action != SKIP):
+                target.write(batch)
+                progress.show(f"writing: {target.written_count} of {keys_text(total)}")
+    except RaftKVError as error:
+        if target.written_count and not error.may_have_happened:
+            # The exit code of the error could say that nothing was changed.
+            raise Failed(f"{error.code}: {error.message}; {state()}") from None
+        raise type(error)(f"{error.message}; {state()}", may_have_happened=error.may_have_happened) from None
+    except KeyboardInterrupt:
+        write_message("import", f"interrupted; at least {state()}")
+        raise
+
+
+def show(call: Call, file: ImportFile, counts: Counter[str]) -> None:
+    document = {
+        "created": counts[CREATE],
+        "changed": counts[CHANGE],
+        "unchanged": counts[UNCHANGED],
+        "skipped": counts[SKIP] + file.internal_count,
+    }
+    summary = ", ".join(f"{count} {what}" for what, count in document.items())
+    if not call.flag("--dry-run"):
+        call.show(document, summary, table=one_row(document))
+    elif call.output == "json":
+        write_bytes(json_line(document).removesuffix("}").encode() + b', "keys": [')
+        write_pieces(
+            (", " if number else "") + json_line({"action": action, "line": each.line} | named_bytes("key", each.key))
+            for number, (action, each) in enumerate(file.actions())
+        )
+        write_bytes(b"]}\n")
+    else:
+        write_pieces(f"{action} {readable(record.key)}\n" for action, record in file.actions())
+        call.show(document, f"dry run: {summary}", table=one_row(document))
+
+
+def write_pieces(pieces: Iterator[str]) -> None:
+    """Unlike `Call.show`, it does not collect all of them first."""
+    while text := "".join(islice(pieces, PRINTED_AT_ONCE)):
+        write_bytes(text.encode())
+
+
+VERB = Verb(
+    description=(
+        "Reads the JSON lines of `raftkv export`, and writes the keys that are missing or have another value. It "
+        "deletes no key. All lines are checked before the first write, so a bad file changes nothing.\n"
+        "The keys are written in batches. If the import is interrupted, run it again. Keys that had a lease, such as "
+        "those of locks, are skipped unless --lease-ttl is given."
+    ),
+    run=run,
+    arguments=(Argument("FILE", "the export (default, or -: standard input)", required=False),),
+    options=(
+        Option("--dry-run", "list the keys that would be created, changed or skipped, and change none"),
+        Option(
+            "--lease-ttl",
+            "also create the keys that had a lease, and let them expire after this time",
+            "SECONDS",
+            convert=positive_seconds,
+        ),
+    ),
+    examples=(
+        ("raftkv import config.jsonl --dry-run", "shows what would change"),
+        ("raftkv import config.jsonl", "writes it"),
+        ("raftkv export --endpoints etcd://e1:2379 | raftkv import", "copies all keys from etcd"),
+    ),
+    writes=True,
+)
