@@ -38,6 +38,7 @@ def etcd():
         yield "etcd://" + cluster.endpoints
 
 
+@pytest.mark.long
 @needs_etcd
 def test_to_etcd_and_back_as_a_user_of_one_prefix(healthy, etcd):
     text = lines("moved/a", 200) + lines("moved/b", 30, "x" * 5000) + b'{"key": "moved/c", "value_b64": "/wA="}\n'
