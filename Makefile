@@ -133,7 +133,7 @@ test-patroni: $(STAMP) ## PostgreSQL under Patroni 4, with raftkv as its etcd
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs -m patroni tests/etcd_clients
 
-test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd; needs micromamba; two minutes
+test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd, and the Helm chart; needs micromamba; four minutes
 	$(PYTEST) -rs tests/kubernetes
 
 bench: $(STAMP) ## raftkv against etcd on this machine; prints a table after some minutes

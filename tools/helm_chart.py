@@ -1,115 +1,97 @@
-"""Write deploy/helm/raftkv/templates from the manifests in deploy/kubernetes: `python tools/helm_chart.py`.
+"""Write the Helm chart's values.schema.json: `python tools/helm_chart.py`.
 
-So a change of the manifests reaches both. tests/kubernetes/test_helm.py compares what the chart renders with them.
+The names and types of `settings` come from the member's own table, so Helm refuses a setting that no member knows.
 """
 
+import json
 from pathlib import Path
+from typing import Any
 
-PROJECT = Path(__file__).parents[1]
-MANIFESTS = PROJECT / "deploy" / "kubernetes"
-TEMPLATES = PROJECT / "deploy" / "helm" / "raftkv" / "templates"
+from raftkv.server.config import settings
 
-IMAGE = ("image: raftkv:local", "image: {{ .Values.image | quote }}")
-SCHEME = "{{ if .Values.tls.secretName }}, scheme: HTTPS{{ end }}"
-JOIN = 'raftkv-2.$(RAFTKV_PEERS_DOMAIN):2379"\n'
-SETTINGS = """{{- range $name, $value := .Values.settings }}
-            - {name: RAFTKV_{{ $name | upper }}, value: {{ $value | quote }}}
-{{- end }}
-{{- if .Values.tls.secretName }}
-"""
-BACKUP_SETTINGS = """{{- if .Values.tls.secretName }}
-                - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
-{{- end }}
-{{- with .Values.backup.loginSecretName }}
-                - name: RAFTKV_USER
-                  valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
-                - name: RAFTKV_PASSWORD
-                  valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}
-{{- end }}
-"""
+SCHEMA_PATH = Path(__file__).parents[1] / "deploy" / "helm" / "raftkv" / "values.schema.json"
+# Helm reads numbers as floats, which are exact up to here. Larger ones can be written as text.
+NUMBER_MAX = 2**53
+# The pods have these variables, too: those of the command line, and the domain of the members' addresses.
+OTHER_VARIABLES = ("endpoints", "user", "password", "cacert", "cert", "key", "peers_domain")
 
+Schema = dict[str, Any]
 
-def tls_variables() -> str:
-    """The environment of ../kubernetes/example/tls.yaml."""
-    text = (MANIFESTS / "example" / "tls.yaml").read_text()
-    return "".join(
-        f"{line}\n" for line in text.splitlines() if line.startswith("            - {name: ") and "value:" in line
-    )
-
-
-def replaced(text: str, *pairs: tuple[str, str]) -> str:
-    """Each text must be there once."""
-    for old, new in pairs:
-        assert text.count(old) == 1, f"{old!r} is there {text.count(old)} times"
-        text = text.replace(old, new)
-    return text
-
-
-def members() -> str:
-    return replaced(
-        (MANIFESTS / "base" / "raftkv.yaml").read_text(),
-        IMAGE,
-        (JOIN, JOIN + SETTINGS + tls_variables() + "{{- end }}\n"),
-        (
-            "            requests: {cpu: 500m, memory: 512Mi}\n            limits: {memory: 2Gi}\n",
-            "{{ toYaml .Values.resources | indent 12 }}\n",
-        ),
-        ("          requests: {storage: 32Gi}\n", "          requests: {storage: {{ .Values.storage.size }}}\n"),
-        (
-            "        accessModes: [ReadWriteOnce]\n",
-            "        accessModes: [ReadWriteOnce]\n{{- with .Values.storage.className }}\n        storageClassName: "
-            "{{ . }}\n{{- end }}\n",
-        ),
-        (
-            "            - {name: tmp, mountPath: /tmp}\n",
-            "            - {name: tmp, mountPath: /tmp}\n{{- if .Values.tls.secretName }}\n"
-            "            - {name: tls, mountPath: /etc/raftkv/tls, readOnly: true}\n{{- end }}\n",
-        ),
-        (
-            "          emptyDir: {}\n",
-            "          emptyDir: {}\n{{- with .Values.tls.secretName }}\n        - name: tls\n"
-            "          secret: {secretName: {{ . }}, defaultMode: 0440}\n{{- end }}\n",
-        ),
-    ).replace("port: client}\n            periodSeconds", f"port: client{SCHEME}}}\n            periodSeconds")
+TEXT: Schema = {"type": "string"}
+OPTIONAL_TEXT: Schema = {"type": ["string", "null"]}
+SWITCH: Schema = {"type": "boolean"}
+QUANTITY: Schema = {"type": ["string", "number"], "pattern": r"^[0-9.]+([eE][0-9]+|[mkMGTPE]|[KMGTPE]i)?$"}
+# The templates explain the 45 characters.
+NAME: Schema = {**OPTIONAL_TEXT, "pattern": "^([a-z]([-a-z0-9]*[a-z0-9])?)?$", "maxLength": 45}
+# As with a variable, an empty setting is unset.
+NUMBER: Schema = {"type": ["integer", "string", "null"], "minimum": 0, "maximum": NUMBER_MAX}
+KINDS: dict[str, Schema] = {
+    "count": {**NUMBER, "pattern": "^[0-9]*$"},
+    "size": {**NUMBER, "pattern": "^([0-9]+ ?(B|KiB|MiB|GiB)?)?$"},
+    "switch": {"type": ["boolean", "integer", "string", "null"]},
+    "list": {"type": ["string", "array", "null"], "items": TEXT},
+    "table": {"type": ["string", "object", "null"], "additionalProperties": TEXT},
+    "text": {"type": ["string", "integer", "null"]},
+}
+KIND_OF_READER: dict[object, str] = {
+    settings.read_count: "count",
+    settings.read_heartbeat: "count",
+    settings.read_priority: "count",
+    settings.read_size: "size",
+    settings.read_rate: "size",
+    settings.read_switch: "switch",
+    settings.read_on_off: "switch",
+    settings.read_addresses: "list",
+    settings.read_names: "list",
+    settings.read_members: "table",
+}
 
 
-def part(path: str, value: str, *pairs: tuple[str, str]) -> str:
-    text = replaced((MANIFESTS / path).read_text(), *pairs)
-    return f"{{{{- if .Values.{value} }}}}\n{text}{{{{- end }}}}\n"
+def only(**properties: Schema) -> Schema:
+    """An object that has no other properties."""
+    return {"type": "object", "additionalProperties": False, "properties": properties}
 
 
-def templates() -> dict[str, str]:
-    """The files by name."""
-    endpoint = "    - port: client\n"
-    address = '- {name: RAFTKV_ENDPOINTS, value: "raftkv:2379"}\n'
-    https = (
-        "{{- if $.Values.tls.secretName }}\n      scheme: https\n      tlsConfig: {insecureSkipVerify: "
-        "true}\n{{- end }}\n"
-    )
-    return {
-        "members.yaml": members(),
-        "monitoring.yaml": part("monitoring/servicemonitor.yaml", "monitoring", (endpoint, endpoint + https)),
-        "backup.yaml": part(
-            "backup/cronjob.yaml",
-            "backup.enabled",
-            IMAGE,
-            (address, address.replace("raftkv:2379", "raftkv.{{ .Release.Namespace }}.svc:2379") + BACKUP_SETTINGS),
-            (
-                "                - {name: tmp, mountPath: /tmp}\n",
-                "                - {name: tmp, mountPath: /tmp}\n{{- if .Values.tls.secretName }}\n"
-                "                - {name: tls, mountPath: /etc/raftkv/tls, readOnly: true}\n{{- end }}\n",
-            ),
-            (
-                "              emptyDir: {}\n",
-                "              emptyDir: {}\n{{- with .Values.tls.secretName }}\n            - name: tls\n"
-                "              secret: {secretName: {{ . }}, defaultMode: 0440}\n{{- end }}\n",
-            ),
-            ("requests: {storage: 100Gi}", "requests: {storage: {{ .Values.backup.size }}}"),
-            ("--keep, 7d]", "--keep, {{ .Values.backup.keep }}]"),
-        ),
+def of_setting(setting: settings.Setting) -> Schema:
+    if isinstance(setting.read, settings.OneOf):
+        return {"enum": [*setting.read.words, *(word.upper() for word in setting.read.words), "", None]}
+    return {"$ref": f"#/definitions/{KIND_OF_READER.get(setting.read, 'text')}"}
+
+
+def of_settings() -> Schema:
+    """A limit is written `limits: {NAME: ...}` or `limits_NAME`. A member's name is that of its pod."""
+    flat = {row.name.replace(".", "_"): of_setting(row) for row in settings.SETTINGS if row.name != "name"}
+    limits = {
+        row.name.removeprefix(settings.LIMITS_PREFIX): of_setting(row) for row in settings.SETTINGS if row.is_limit
     }
+    others = dict.fromkeys(OTHER_VARIABLES, KINDS["text"])
+    return only(**flat, **others, limits=only(**limits))
+
+
+def schema_text() -> str:
+    quantities = {"type": "object", "additionalProperties": {**QUANTITY, "type": ["string", "number", "null"]}}
+    toleration = only(key=TEXT, operator=TEXT, value=TEXT, effect=TEXT, tolerationSeconds={"type": "integer"})
+    values = only(
+        image={**TEXT, "minLength": 1},
+        imagePullSecrets={"type": "array", "items": {**only(name=TEXT), "required": ["name"]}},
+        replicaCount={"type": "integer", "minimum": 1, "maximum": settings.BY_NAME["limits.members_max"].default},
+        nameOverride=NAME,
+        fullnameOverride=NAME,
+        storage=only(size=QUANTITY, className=OPTIONAL_TEXT),
+        resources=only(requests=quantities, limits=quantities, claims={"type": "array"}),
+        nodeSelector={"type": "object", "additionalProperties": TEXT},
+        tolerations={"type": "array", "items": toleration},
+        settings=of_settings(),
+        tls=only(secretName=OPTIONAL_TEXT, clientCertificates=SWITCH),
+        auth=only(loginSecretName=OPTIONAL_TEXT),
+        monitoring=SWITCH,
+        backup=only(enabled=SWITCH, size=QUANTITY, keep={"type": ["string", "integer"]}, loginSecretName=OPTIONAL_TEXT),
+        # A parent chart passes these two to its dependencies.
+        **{"global": {"type": "object"}, "enabled": SWITCH},
+    )
+    head = {"$schema": "http://json-schema.org/draft-07/schema#", "$comment": "Written by tools/helm_chart.py."}
+    return json.dumps({**head, **values, "definitions": KINDS}, indent=2) + "\n"
 
 
 if __name__ == "__main__":
-    for name, text in templates().items():
-        (TEMPLATES / name).write_text(text)
+    SCHEMA_PATH.write_text(schema_text())

@@ -1,4 +1,5 @@
 # A pod on the volume of raftkv-0, for `raftkv snapshot restore` and `raftkv recover` while the member does not run.
+# Set the image, the cluster's name and the claim to those of your cluster.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -91,7 +91,7 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
             kubernetes.kubectl("create", "namespace", NAMESPACE)
             (choose,) = re.findall(r"`(kubectl config [^`]*)`", section("Restore a backup"))
             terminal.type(choose)
-            (start,) = re.findall(r"`(kubectl apply -k [^`]*)`", section("Kubernetes"))
+            (start,) = re.findall(r"`(kubectl apply -k [^`]*)`", section("Kustomize"))
             terminal.type(start)
             kubelet.start()
             terminal.wait_ready(*MEMBERS)

@@ -54,6 +54,25 @@ def install() -> None:
             missing(f"Kubernetes cannot be installed (no network?): {error}\n{output.decode(errors='replace')[-500:]}")
 
 
+def custom_resource(group: str, kind: str) -> str:
+    """A definition that takes every spec."""
+    anything = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+    schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": anything}}}
+    plural = f"{kind.lower()}s"
+    definition = {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"plural": plural, "kind": kind},
+            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+        },
+    }
+    return json.dumps(definition)
+
+
 class ControlPlane:
     """One API server, and its controller manager once a test starts it."""
 

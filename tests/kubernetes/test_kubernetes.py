@@ -5,41 +5,20 @@ project's own manifests.
 import json
 import subprocess
 from pathlib import Path
-from typing import Any, Iterator
 
 import pytest
 
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.runbook import block
-from tools.helm_chart import templates
 
-from .control_plane import HELM, ControlPlane, install
+from .control_plane import ControlPlane, custom_resource
 
 pytestmark = pytest.mark.integration
 
 MANIFESTS = Path(__file__).parents[2] / "deploy" / "kubernetes"
-CHART = Path(__file__).parents[2] / "deploy" / "helm" / "raftkv"
-SEPARATOR = "\n}\n{\n"  # of kubectl's objects
 WAIT_SECONDS = 60.0
 OBJECTS_COUNT = 100
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    install()
-    with Cluster() as cluster:
-        yield cluster.start()
-
-
-@pytest.fixture(scope="module")
-def kubernetes(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    control_plane = ControlPlane(tmp_path_factory.mktemp("kubernetes"), cluster.endpoints)
-    try:
-        control_plane.start()
-        yield control_plane
-    finally:
-        control_plane.close()
 
 
 def config_maps(prefix: str, count: int) -> str:
@@ -47,25 +26,6 @@ def config_maps(prefix: str, count: int) -> str:
         {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"{prefix}{number}"}} for number in range(count)
     ]
     return json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
-
-
-def custom_resource(group: str, kind: str) -> str:
-    """A definition that takes every spec."""
-    anything = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
-    schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": anything}}}
-    plural = f"{kind.lower()}s"
-    definition = {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{plural}.{group}"},
-        "spec": {
-            "group": group,
-            "scope": "Namespaced",
-            "names": {"plural": plural, "kind": kind},
-            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-        },
-    }
-    return json.dumps(definition)
 
 
 def test_lists_come_from_the_watch_cache_and_are_current(kubernetes: ControlPlane) -> None:
@@ -172,43 +132,3 @@ def test_the_manifests_of_this_project(kubernetes: ControlPlane) -> None:
         subprocess.run(command, check=True, env=kubernetes.environment, cwd=MANIFESTS.parents[1])
     selected = ("--selector=release=NAME", "--namespace=raftkv", "-o", "name")
     assert len(kubernetes.kubectl("get", "servicemonitors,prometheusrules", *selected).split()) == 2
-
-
-def test_the_helm_chart_makes_the_same_objects(kubernetes: ControlPlane) -> None:
-    """Without values, those of the manifests. With all of them, the server accepts what it makes."""
-
-    def objects(manifests: str) -> dict[str, Any]:
-        printed = kubernetes.kubectl("create", "--dry-run=server", "-o", "json", "-f", "-", given=manifests)
-        made = json.loads(f"[{printed.replace(SEPARATOR, '}, {')}]")
-        return {f"{item['kind']} {item['metadata']['name']}": without_address(item["spec"]) for item in made}
-
-    kubernetes.kubectl("create", "namespace", "charts")
-    base = kubernetes.kubectl("kustomize", str(MANIFESTS / "base"))
-    assert objects(chart()) == objects(base)
-    everything = objects(
-        chart(
-            *("tls.secretName=raftkv-tls", "backup.enabled=true", "backup.loginSecretName=raftkv-root"),
-            *("storage.className=local-ssd", "settings.log_level=debug"),
-        )
-    )
-    assert everything.keys() - objects(base).keys() == {"CronJob raftkv-backup", "PersistentVolumeClaim raftkv-backups"}
-    (container,) = everything["StatefulSet raftkv"]["template"]["spec"]["containers"]
-    assert {"name": "RAFTKV_LOG_LEVEL", "value": "debug"} in container["env"]
-    assert container["readinessProbe"]["httpGet"]["scheme"] == "HTTPS"
-
-
-def without_address(spec: dict[str, Any]) -> dict[str, Any]:
-    """The server draws one for each service."""
-    return {name: value for name, value in spec.items() if name not in ("clusterIP", "clusterIPs")}
-
-
-def test_the_chart_is_made_from_the_manifests() -> None:
-    for name, text in templates().items():
-        assert (CHART / "templates" / name).read_text() == text, "run `python tools/helm_chart.py`"
-
-
-def chart(*values: str) -> str:
-    """What helm makes of the chart."""
-    options = [word for value in values for word in ("--set", value)]
-    command = [str(HELM), "template", "raftkv", str(CHART), "--namespace", "charts", *options]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: raftkv
-description: Three members of raftkv, a Raft consensus key-value store
+description: A cluster of raftkv, a Raft consensus key-value store
 type: application
 version: 0.3.3
 appVersion: "0.3.3"

@@ -1,5 +1,16 @@
+# docs/deployment.md explains these values. values.schema.json refuses all others.
+
 # An image that you have built from the Dockerfile.
 image: raftkv:local
+imagePullSecrets: []  # such as [{name: registry}]
+
+# The number of members: 3 survive the loss of one, 5 the loss of two. An upgrade applies it only if you have changed it, and
+# refuses to lower the number that runs.
+replicaCount: 3
+
+# Objects are named RELEASE-raftkv, or RELEASE if that contains "raftkv". An installed release keeps its names.
+nameOverride: ""  # replaces "raftkv" in this rule
+fullnameOverride: ""  # replaces the whole name
 
 storage:
   size: 32Gi  # three times quota_bytes (8 GiB), and the log
@@ -9,20 +20,31 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
-# Further settings by their names in docs/configuration.md, such as `cluster_name: prod`.
+# For the members and the backup job.
+nodeSelector: {}
+tolerations: []
+
+# Further settings by their names in docs/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
 settings: {}
 
 tls:
-  # With tls.crt, tls.key and ca.crt, for *.raftkv-peers.NAMESPACE.svc and raftkv.NAMESPACE.svc.
+  # With tls.crt, tls.key and ca.crt, for *.NAME-peers.NAMESPACE.svc and NAME.NAMESPACE.svc.
   secretName: ""
+  # Clients must show a certificate of ca.crt. Probes and metrics then use port 2381.
+  clientCertificates: false
+
+auth:
+  # With `user` and `password` of a user with the role root. New members and the backup job log in with it. It does not
+  # enable authentication: `raftkv auth enable` does.
+  loginSecretName: ""
 
 # Needs the Prometheus operator.
 monitoring: false
 
-# Every hour.
+# Every hour. Helm never deletes the volume of the backups.
 backup:
   enabled: false
   size: 100Gi  # each backup is as large as the data, and a week has 170
   keep: 7d
-  # With `user` and `password` of a user with the role root, while authentication is on.
+  # Another login than that of auth.loginSecretName, in the same form.
   loginSecretName: ""

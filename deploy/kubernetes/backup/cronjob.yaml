@@ -5,6 +5,11 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: raftkv-backups
+  # Spared by `kubectl delete -k FOLDER --selector '!raftkv.io/keep'`, and by Argo CD and Flux.
+  labels: {raftkv.io/keep: "true"}
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
 spec:
   accessModes: [ReadWriteOnce]
   resources:
@@ -37,7 +42,7 @@ spec:
           containers:
             - name: backup
               image: raftkv:local
-              # With users: the variables RAFTKV_USER and RAFTKV_PASSWORD of one with the role root. With TLS: RAFTKV_CACERT.
+              # ../example has patches for TLS and for a login.
               args: [snapshot, save, /backup, --keep, 7d]
               env:
                 - {name: RAFTKV_ENDPOINTS, value: "raftkv:2379"}

@@ -1,10 +1,10 @@
-# Three members as a StatefulSet: `kubectl apply -f` this file, or `kubectl apply -k` on a kustomization like ../example, which
+# Three members as a StatefulSet: `kubectl apply --server-side` this file, or a kustomization like ../example, which
 # sets namespace, image, storage, resources, TLS and monitoring. docs/deployment.md explains the choices.
 apiVersion: v1
 kind: Service
 metadata:
   name: raftkv-peers
-  labels: {raftkv.io/job: etcd}  # for ../monitoring
+  labels: {raftkv.io/job: etcd, app: raftkv}  # for ../monitoring
 spec:
   clusterIP: None
   # Members find each other before they are ready: readiness needs a leader, and a leader needs a majority that talks.
@@ -54,6 +54,7 @@ metadata:
   name: raftkv
 spec:
   serviceName: raftkv-peers
+  # After `kubectl scale`, only `kubectl apply --server-side` refuses to stop the further members.
   replicas: 3
   # All at once at the first start; updates still go one by one, each waiting for the one before to be ready.
   podManagementPolicy: Parallel

@@ -1,4 +1,4 @@
-# What most installations choose. Copy this folder, change it, and run `kubectl apply -k FOLDER`.
+# What most installations choose. Copy this folder, change it, and run `kubectl apply -k FOLDER --server-side`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: raftkv
@@ -7,8 +7,13 @@ resources: [namespace.yaml, ../base]
 components: [../monitoring, ../backup]
 images:
   - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.3.3"}
+# Lower it only after `raftkv member remove` (docs/deployment.md).
+replicas:
+  - {name: raftkv, count: 3}
 patches:
   - {path: storage.yaml}
   - {path: resources.yaml}
   # The secret raftkv-tls, with tls.crt, tls.key and ca.crt, for example from cert-manager.
   - {path: tls.yaml}
+  # - {path: client-certificates.yaml}
+  # - {path: login.yaml}

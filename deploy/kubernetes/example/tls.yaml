@@ -12,7 +12,7 @@ spec:
             - {name: RAFTKV_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
             - {name: RAFTKV_KEY_FILE, value: /etc/raftkv/tls/tls.key}
             # To verify the member that a new one joins. With RAFTKV_TRUSTED_CA_FILE, clients would need certificates, too, and the
-            # kubelet has none: then add `listen_metrics` (docs/deployment.md).
+            # kubelet has none: see client-certificates.yaml.
             - {name: SSL_CERT_FILE, value: /etc/raftkv/tls/ca.crt}
             - {name: RAFTKV_PEER_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
             - {name: RAFTKV_PEER_KEY_FILE, value: /etc/raftkv/tls/tls.key}
@@ -42,3 +42,25 @@ spec:
       tlsConfig: {insecureSkipVerify: true}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: raftkv-backup
+spec:
+  jobTemplate:
+    spec:
+      template:
+        spec:
+          containers:
+            - name: backup
+              env:
+                - name: RAFTKV_NAMESPACE
+                  valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+                - {name: RAFTKV_ENDPOINTS, value: "raftkv.$(RAFTKV_NAMESPACE).svc:2379"}
+                - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
+              volumeMounts:
+                - {name: tls, mountPath: /etc/raftkv/tls, readOnly: true}
+          volumes:
+            - name: tls
+              secret: {secretName: raftkv-tls, defaultMode: 0440}

@@ -7,7 +7,7 @@ spec:
   # Dashboards and alert rules for etcd look for this job.
   jobLabel: raftkv.io/job
   selector:
-    matchLabels: {raftkv.io/job: etcd}
+    matchLabels: {raftkv.io/job: etcd, app: raftkv}
   endpoints:
     - port: client
       path: /metrics

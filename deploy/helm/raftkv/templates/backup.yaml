@@ -1,20 +1,40 @@
-{{- if .Values.backup.enabled }}
+{{- $name := include "raftkv.name" . }}
+{{- $settings := include "raftkv.settings" . | fromJson }}
+{{- /*
+Charts up to 0.3.2 made the claim without the policy "keep". An upgrade that left it out would delete it, so it stays in
+the release until it has the policy, also when backups are switched off.
+*/}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-backups" $name) }}
+{{- $annotations := dig "metadata" "annotations" dict $claim }}
+{{- $isUnprotected := and (eq (get $annotations "meta.helm.sh/release-name") .Release.Name) (ne (get $annotations "helm.sh/resource-policy") "keep") }}
+{{- if or .Values.backup.enabled $isUnprotected }}
 # Saves a backup every hour and keeps a week. Old backups are deleted only after a new one was saved, so the volume needs room
 # for 170 files of the size of the data: 100Gi is enough for 600Mi. Copy them to another place, too: this volume can be lost
 # with the cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: raftkv-backups
+  name: {{ $name }}-backups
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
 spec:
   accessModes: [ReadWriteOnce]
   resources:
+    {{- if .Values.backup.enabled }}
     requests: {storage: {{ .Values.backup.size }}}
+    {{- else }}
+    requests: {storage: {{ $claim.spec.resources.requests.storage }}}
+    {{- end }}
+{{- end }}
+{{- if .Values.backup.enabled }}
 ---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: raftkv-backup
+  name: {{ $name }}-backup
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   schedule: "7 * * * *"
   concurrencyPolicy: Forbid
@@ -25,31 +45,27 @@ spec:
       backoffLimit: 3  # the Service may lead the next attempt to another member
       activeDeadlineSeconds: 3000
       template:
+        metadata:
+          labels:
+            {{- include "raftkv.labels" . | nindent 12 }}
+            app.kubernetes.io/component: backup
         spec:
           restartPolicy: Never
-          enableServiceLinks: false
-          automountServiceAccountToken: false
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 10001
-            runAsGroup: 10001
-            fsGroup: 10001
-            seccompProfile: {type: RuntimeDefault}
+          {{- include "raftkv.pod" . | nindent 10 }}
           containers:
             - name: backup
               image: {{ .Values.image | quote }}
-              # With users: the variables RAFTKV_USER and RAFTKV_PASSWORD of one with the role root. With TLS: RAFTKV_CACERT.
-              args: [snapshot, save, /backup, --keep, {{ .Values.backup.keep }}]
+              args: [snapshot, save, /backup, --keep, {{ .Values.backup.keep | quote }}]
               env:
-                - {name: RAFTKV_ENDPOINTS, value: "raftkv.{{ .Release.Namespace }}.svc:2379"}
-{{- if .Values.tls.secretName }}
-                - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
+                - {name: RAFTKV_ENDPOINTS, value: "{{ $name }}.{{ .Release.Namespace }}.svc:2379"}
+{{- range $setting, $path := pick $settings "cacert" "cert" "key" }}
+                - {name: RAFTKV_{{ upper $setting }}, value: {{ quote $path }}}
 {{- end }}
-{{- with .Values.backup.loginSecretName }}
+{{- with .Values.backup.loginSecretName | default (.Values.auth).loginSecretName }}
                 - name: RAFTKV_USER
-                  valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
+                  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: user}}
                 - name: RAFTKV_PASSWORD
-                  valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}
+                  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}
 {{- end }}
               resources:
                 requests: {cpu: 100m, memory: 128Mi}
@@ -66,11 +82,11 @@ spec:
 {{- end }}
           volumes:
             - name: backups
-              persistentVolumeClaim: {claimName: raftkv-backups}
+              persistentVolumeClaim: {claimName: {{ $name }}-backups}
             - name: tmp
               emptyDir: {}
 {{- with .Values.tls.secretName }}
             - name: tls
-              secret: {secretName: {{ . }}, defaultMode: 0440}
+              secret: {secretName: {{ quote . }}, defaultMode: 0440}
 {{- end }}
 {{- end }}

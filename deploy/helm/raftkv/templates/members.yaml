@@ -1,79 +1,106 @@
-# Three members as a StatefulSet: `kubectl apply -f` this file, or `kubectl apply -k` on a kustomization like ../example, which
-# sets namespace, image, storage, resources, TLS and monitoring. docs/deployment.md explains the choices.
+{{- /* The members and their services. With default values, these are the objects of deploy/kubernetes/base. */}}
+{{- $name := include "raftkv.name" . }}
+{{- $replicas := include "raftkv.replicas" . | int }}
+{{- $replicaCount := .Values.replicaCount | default 3 | int }}
+{{- $settings := include "raftkv.settings" . | fromJson }}
+{{- $metricsPort := include "raftkv.metricsPort" . }}
+{{- $probe := "port: client" }}
+{{- if $metricsPort }}
+  {{- $probe = "port: metrics" }}
+{{- else if .Values.tls.secretName }}
+  {{- $probe = "port: client, scheme: HTTPS" }}
+{{- end }}
+{{- /* Not fewer than replicaCount: while the cluster is scaled down for a restore, one empty member must not found it. */}}
+{{- $founders := list }}
+{{- $join := list }}
+{{- range until (max $replicas $replicaCount | int) }}
+  {{- $founders = append $founders (printf "%s-%d=%s-%d.$(RAFTKV_PEERS_DOMAIN):2380" $name . $name .) }}
+  {{- $join = append $join (printf "%s-%d.$(RAFTKV_PEERS_DOMAIN):2379" $name .) }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: raftkv-peers
-  labels: {raftkv.io/job: etcd}  # for ../monitoring
+  name: {{ $name }}-peers
+  labels:
+    {{- include "raftkv.labels" . | nindent 4 }}
+    app: {{ $name | quote }}
+    raftkv.io/job: etcd
+  annotations: {raftkv.io/chart: {{ .Chart.Name | quote }}}
 spec:
   clusterIP: None
   # Members find each other before they are ready: readiness needs a leader, and a leader needs a majority that talks.
   publishNotReadyAddresses: true
-  selector: {app: raftkv}
+  selector: {app: {{ $name | quote }}}
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
+    {{- if $metricsPort }}
+    - {name: metrics, port: {{ $metricsPort }}}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: raftkv
+  name: {{ $name | quote }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
-  selector: {app: raftkv}
+  selector: {app: {{ $name | quote }}}
   ports:
     - {name: client, port: 2379}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: raftkv
+  name: {{ $name | quote }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: raftkv}
+    matchLabels: {app: {{ $name | quote }}}
 ---
 # Clients of all namespaces reach the client port, and only members reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: raftkv
+  name: {{ $name | quote }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {app: raftkv}
+    matchLabels: {app: {{ $name | quote }}}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: client}]
+    {{- if $metricsPort }}
+    - ports: [{port: metrics}]
+    {{- end }}
     - ports: [{port: peer}]
       from:
         - podSelector:
-            matchLabels: {app: raftkv}
+            matchLabels: {app: {{ $name | quote }}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: raftkv
+  name: {{ $name | quote }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  # The next upgrade sees by this whether replicaCount was changed.
+  annotations: {raftkv.io/replica-count: {{ $replicaCount | quote }}}
 spec:
-  serviceName: raftkv-peers
-  replicas: 3
+  serviceName: {{ $name }}-peers
+  replicas: {{ $replicas }}
   # All at once at the first start; updates still go one by one, each waiting for the one before to be ready.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app: raftkv}
+    matchLabels: {app: {{ $name | quote }}}
   template:
     metadata:
-      labels: {app: raftkv}
+      labels:
+        {{- include "raftkv.labels" . | nindent 8 }}
+        app.kubernetes.io/component: member
+        app: {{ $name | quote }}
     spec:
       terminationGracePeriodSeconds: 15
-      # Services become RAFTKV_PORT=... variables otherwise, among the member's own settings.
-      enableServiceLinks: false
-      # A member does not call the Kubernetes API.
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "raftkv.pod" . | nindent 6 }}
       # One member per node and zone where there are enough. Preferred, so that a cluster of one node can run it, too.
       affinity:
         podAntiAffinity:
@@ -82,64 +109,67 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {app: raftkv}
+                  matchLabels: {app: {{ $name | quote }}}
             - weight: 50
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector:
-                  matchLabels: {app: raftkv}
+                  matchLabels: {app: {{ $name | quote }}}
       containers:
         - name: raftkv
           image: {{ .Values.image | quote }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
+            {{- if $metricsPort }}
+            - {name: metrics, containerPort: {{ $metricsPort }}}
+            {{- end }}
           env:
             - name: RAFTKV_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: RAFTKV_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - {name: RAFTKV_CLUSTER_NAME, value: raftkv}
+            - {name: RAFTKV_CLUSTER_NAME, value: {{ $settings.cluster_name | default "raftkv" | quote }}}
             # With the namespace, because clients of other namespaces connect to these names, too.
-            - {name: RAFTKV_PEERS_DOMAIN, value: raftkv-peers.$(RAFTKV_NAMESPACE).svc}
-            - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379"}
-            - {name: RAFTKV_ADVERTISE_PEER, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380"}
+            - {name: RAFTKV_PEERS_DOMAIN, value: {{ $settings.peers_domain | default (printf "%s-peers.$(RAFTKV_NAMESPACE).svc" $name) | quote }}}
+            - {name: RAFTKV_ADVERTISE, value: {{ $settings.advertise | default "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379" | quote }}}
+            - {name: RAFTKV_ADVERTISE_PEER, value: {{ $settings.advertise_peer | default "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380" | quote }}}
             # Both count only while a volume is empty: these members found the cluster once all of them run and are empty,
             # unless it answers at an address in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
-            - name: RAFTKV_INITIAL_CLUSTER
-              value: "raftkv-0=raftkv-0.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-1=raftkv-1.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-2=raftkv-2.$(RAFTKV_PEERS_DOMAIN):2380"
-            - name: RAFTKV_JOIN
-              value: "raftkv-0.$(RAFTKV_PEERS_DOMAIN):2379,raftkv-1.$(RAFTKV_PEERS_DOMAIN):2379,raftkv-2.$(RAFTKV_PEERS_DOMAIN):2379"
-{{- range $name, $value := .Values.settings }}
-            - {name: RAFTKV_{{ $name | upper }}, value: {{ $value | quote }}}
-{{- end }}
-{{- if .Values.tls.secretName }}
-            - {name: RAFTKV_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
-            - {name: RAFTKV_KEY_FILE, value: /etc/raftkv/tls/tls.key}
+            - {name: RAFTKV_INITIAL_CLUSTER, value: {{ dig "initial_cluster" (join "," $founders) $settings | quote }}}
+            - {name: RAFTKV_JOIN, value: {{ dig "join" (join "," $join) $settings | quote }}}
+            {{- range $setting, $text := omit $settings "cluster_name" "peers_domain" "advertise" "advertise_peer" "initial_cluster" "join" }}
+            {{- if $text }}
+            - {name: RAFTKV_{{ upper $setting }}, value: {{ quote $text }}}
+            {{- end }}
+            {{- end }}
+            {{- if .Values.tls.secretName }}
+            # To verify the member that a new one joins.
             - {name: SSL_CERT_FILE, value: /etc/raftkv/tls/ca.crt}
-            - {name: RAFTKV_PEER_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
-            - {name: RAFTKV_PEER_KEY_FILE, value: /etc/raftkv/tls/tls.key}
-            - {name: RAFTKV_PEER_TRUSTED_CA_FILE, value: /etc/raftkv/tls/ca.crt}
-            - {name: RAFTKV_PEER_CLIENT_CERT_AUTH, value: "true"}
-            - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
-{{- end }}
+            {{- end }}
+            {{- with (.Values.auth).loginSecretName }}
+            - name: JOIN_USER
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: user}}
+            - name: JOIN_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}
+            - {name: RAFTKV_JOIN_USER, value: "$(JOIN_USER):$(JOIN_PASSWORD)"}
+            {{- end }}
           # A start may take long: it checks the store and replays the log. After that only a process that does not answer is
           # restarted. A member that waits for others or for an operator is live: a restart would not help it.
           startupProbe:
-            httpGet: {path: /livez, port: client{{ if .Values.tls.secretName }}, scheme: HTTPS{{ end }}}
+            httpGet: {path: /livez, {{ $probe }}}
             periodSeconds: 2
             failureThreshold: 43200
           livenessProbe:
-            httpGet: {path: /livez, port: client{{ if .Values.tls.secretName }}, scheme: HTTPS{{ end }}}
+            httpGet: {path: /livez, {{ $probe }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: client{{ if .Values.tls.secretName }}, scheme: HTTPS{{ end }}}
+            httpGet: {path: /readyz, {{ $probe }}}
             periodSeconds: 5
             timeoutSeconds: 3
-          resources:
-{{ toYaml .Values.resources | indent 12 }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -155,15 +185,16 @@ spec:
           emptyDir: {}
 {{- with .Values.tls.secretName }}
         - name: tls
-          secret: {secretName: {{ . }}, defaultMode: 0440}
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
 {{- end }}
+  # This cannot change in an installed StatefulSet, so it has no labels.
   volumeClaimTemplates:
     - metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
 {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
 {{- end }}
         resources:
           # Three times quota_bytes (8 GiB), and the log.

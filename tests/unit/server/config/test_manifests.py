@@ -9,6 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.server.config.config import DaemonConfig, load_config
+from tools import helm_chart
 
 PROJECT = Path(__file__).parents[4]
 KUBERNETES = PROJECT / "deploy" / "kubernetes"
@@ -44,6 +45,10 @@ def test_the_settings_of_the_stateful_set(tmp_path: Path) -> None:
         assert config.advertise == f"{name}.raftkv-peers.prod.svc:2379", "it resolves from other namespaces"
         assert config.initial_cluster.get(name, config.advertise_peer) == config.advertise_peer
         assert len(config.join) == 3
+
+
+def test_the_schema_of_the_chart_has_the_current_settings() -> None:
+    assert helm_chart.SCHEMA_PATH.read_text() == helm_chart.schema_text(), "run `python tools/helm_chart.py`"
 
 
 def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:

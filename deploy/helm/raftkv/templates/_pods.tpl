@@ -1,0 +1,88 @@
+{{/* What the pods are given: the members' settings, and what members and the backup job have in common. */}}
+
+{{/* One setting as the text of its variable. */}}
+{{- define "raftkv.text" -}}
+{{- if kindIs "float64" . -}}
+  {{- /* Helm reads the numbers of a values file as floats, and would print 8.64e+07. */ -}}
+  {{- int64 . -}}
+{{- else if kindIs "slice" . -}}
+  {{- join "," . -}}
+{{- else if kindIs "map" . -}}
+  {{- $pairs := list -}}
+  {{- range $name, $address := . -}}
+    {{- $pairs = append $pairs (printf "%s=%s" $name $address) -}}
+  {{- end -}}
+  {{- join "," $pairs -}}
+{{- else if not (kindIs "invalid" .) -}}
+  {{- . -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The settings that follow from `tls` and `settings`, as a JSON object of texts. Those of `settings` win. */}}
+{{- define "raftkv.settings" -}}
+{{- $all := dict -}}
+{{- range $name, $value := omit (.Values.settings | default dict) "limits" -}}
+  {{- $_ := set $all $name (include "raftkv.text" $value) -}}
+{{- end -}}
+{{- range $name, $value := (.Values.settings).limits -}}
+  {{- $flat := printf "limits_%s" $name -}}
+  {{- if hasKey $all $flat -}}
+    {{- fail (printf "settings.%s and settings.limits.%s are the same limit: remove one" $flat $name) -}}
+  {{- end -}}
+  {{- $_ := set $all $flat (include "raftkv.text" $value) -}}
+{{- end -}}
+{{- if and $all.join_user (.Values.auth).loginSecretName -}}
+  {{- fail "settings.join_user and auth.loginSecretName both name the login of new members: remove one" -}}
+{{- end -}}
+{{- if .Values.tls.secretName -}}
+  {{- $cert := "/etc/raftkv/tls/tls.crt" -}}
+  {{- $key := "/etc/raftkv/tls/tls.key" -}}
+  {{- $ca := "/etc/raftkv/tls/ca.crt" -}}
+  {{- $all = merge $all (dict "cert_file" $cert "key_file" $key "cacert" $ca) -}}
+  {{- $all = merge $all (dict "peer_cert_file" $cert "peer_key_file" $key "peer_trusted_ca_file" $ca "peer_client_cert_auth" "true") -}}
+  {{- if or .Values.tls.clientCertificates (has ($all.client_cert_auth | default "" | lower) (list "true" "yes" "on" "1")) -}}
+    {{- $all = merge $all (dict "trusted_ca_file" $ca) -}}
+  {{- end -}}
+  {{- if $all.trusted_ca_file -}}
+    {{- /* The kubelet and Prometheus have no certificate. `raftkv` in a pod uses the member's. */ -}}
+    {{- $all = merge $all (dict "listen_metrics" "*:2381" "cert" $cert "key" $key) -}}
+  {{- end -}}
+{{- else if .Values.tls.clientCertificates -}}
+  {{- fail "tls.clientCertificates needs certificates: set tls.secretName" -}}
+{{- end -}}
+{{- toJson $all -}}
+{{- end -}}
+
+{{/* The port of listen_metrics, if probes and Prometheus can reach it. Without it, they use the client port. */}}
+{{- define "raftkv.metricsPort" -}}
+{{- $settings := include "raftkv.settings" . | fromJson -}}
+{{- with $settings.listen_metrics -}}
+  {{- if not (regexMatch "^(127\\.|localhost:|\\[::1\\])" .) -}}
+    {{- splitList ":" . | last -}}
+  {{- else if and $settings.cert_file $settings.trusted_ca_file -}}
+    {{- fail (printf "settings.listen_metrics is %q, which probes cannot reach, and the client port requires a certificate: set it to \"*:2381\"" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The part of a pod's spec that members and the backup job share. */}}
+{{- define "raftkv.pod" -}}
+# Services become RAFTKV_PORT=... variables otherwise, among the pod's own settings.
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}

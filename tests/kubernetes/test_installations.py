@@ -1,0 +1,413 @@
+"""The Helm chart and the kustomizations on a real API server: installed, upgraded, scaled and uninstalled.
+
+No controller runs, so a test makes the members' claims itself, and a deleted claim stays with a deletionTimestamp.
+"""
+
+import contextlib
+import dataclasses
+import itertools
+import json
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.server.config.config import DaemonConfig, load_config
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.etcd_clients.environments import missing
+from tests.runbook import block, row, section
+
+from .control_plane import HELM, KUBECTL_SECONDS_MAX, ControlPlane, custom_resource
+from .local_pods import LOGIN, LocalPods, variables
+
+pytestmark = pytest.mark.integration
+
+PROJECT = Path(__file__).parents[2]
+MANIFESTS = PROJECT / "deploy" / "kubernetes"
+CHART = PROJECT / "deploy" / "helm" / "raftkv"
+RELEASE_0_3_2 = "f1b44ba6"
+KINDS = "statefulsets,services,poddisruptionbudgets,networkpolicies,cronjobs,persistentvolumeclaims,servicemonitors"
+PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
+WAIT_SECONDS = 60.0
+NUMBERS = itertools.count()
+
+Object = dict[str, Any]
+
+
+class Namespace:
+    """A new namespace that allows only restricted pods."""
+
+    def __init__(self, kubernetes: ControlPlane) -> None:
+        self.name = f"test{next(NUMBERS)}"
+        self.kubernetes = kubernetes
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+        self.create({"kind": "Namespace", "metadata": {"name": self.name, "labels": labels}})
+
+    def kubectl(self, *words: str, given: str = "") -> str:
+        return self.kubernetes.kubectl(*words, f"--namespace={self.name}", given=given)
+
+    def create(self, *items: Object) -> None:
+        listed = {"apiVersion": "v1", "kind": "List", "items": [{"apiVersion": "v1", **item} for item in items]}
+        self.kubectl("create", "-f", "-", given=json.dumps(listed))
+
+    def create_claims(self, name: str, count: int) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        names = [f"data-{name}-{number}" for number in range(count)]
+        self.create(*({"kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec} for name in names))
+
+    def _helm(self, words: tuple[str | Path, ...], values: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [HELM, *words, f"--namespace={self.name}", *(["--values=-"] if values else [])],
+            input=values,
+            capture_output=True,
+            text=True,
+            env=self.kubernetes.environment,
+            timeout=KUBECTL_SECONDS_MAX,
+            check=False,
+        )
+
+    def helm(self, *words: str | Path, values: str = "") -> str:
+        done = self._helm(words, values)
+        assert done.returncode == 0 and "PodSecurity" not in done.stderr, done.stderr
+        return done.stdout
+
+    def refusal(self, *words: str | Path, values: str = "") -> str:
+        done = self._helm(words, values)
+        assert done.returncode != 0, done.stdout
+        return done.stderr
+
+    def objects(self) -> dict[str, Object]:
+        """By kind and name, without those that are being deleted."""
+        items = json.loads(self.kubectl("get", KINDS, "-o", "json"))["items"]
+        return {
+            f"{item['kind']} {item['metadata']['name']}": item
+            for item in items
+            if "deletionTimestamp" not in item["metadata"]
+        }
+
+    def replicas(self) -> int:
+        return int(self.kubectl("get", "statefulset", "raftkv", "-o", "jsonpath={.spec.replicas}"))
+
+    def scale(self, count: int) -> None:
+        """As the page says."""
+        (command,) = row("Add and remove members", "Kubernetes")
+        self.kubectl(*command.replace("5", str(count)).split()[1:])
+
+
+@pytest.fixture(scope="module")
+def with_monitors(kubernetes: ControlPlane) -> ControlPlane:
+    kubernetes.kubectl("create", "-f", "-", given=custom_resource("monitoring.coreos.com", "ServiceMonitor"))
+    kubernetes.kubectl("wait", "--for=condition=Established", "crd/servicemonitors.monitoring.coreos.com")
+    return kubernetes
+
+
+@pytest.fixture
+def here(with_monitors: ControlPlane) -> Namespace:
+    return Namespace(with_monitors)
+
+
+@pytest.fixture(scope="module")
+def old_chart(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("old-chart")
+    command = ["git", "archive", f"{RELEASE_0_3_2}:deploy/helm/raftkv"]
+    archive = subprocess.run(command, cwd=PROJECT, capture_output=True, check=False)
+    if archive.returncode != 0:
+        missing(f"the git history has no chart of 0.3.2: {archive.stderr.decode()}")
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+def pod(workload: Object) -> Object:
+    """The pod template of a StatefulSet or CronJob."""
+    template: Object = workload["spec"].get("jobTemplate", workload)["spec"]["template"]
+    return template
+
+
+def container(workload: Object) -> Object:
+    only: Object
+    (only,) = pod(workload)["spec"]["containers"]
+    return only
+
+
+def config(stateful_set: Object, folder: Path) -> DaemonConfig:
+    """What the first member reads."""
+    environment = variables(container(stateful_set), f"{stateful_set['metadata']['name']}-0")
+    return load_config({}, {"RAFTKV_DATA_DIR": str(folder), **environment}, directory=folder)
+
+
+def identities(objects: dict[str, Object]) -> dict[str, str]:
+    """An object that was deleted and made again has another uid."""
+    return {name: item["metadata"]["uid"] for name, item in objects.items()}
+
+
+def test_without_values_the_chart_makes_the_objects_of_the_manifests(here: Namespace) -> None:
+    def specs(namespace: Namespace) -> dict[str, Object]:
+        objects = namespace.objects()
+        members = pod(objects["StatefulSet raftkv"])["metadata"]
+        members["labels"] = {"app": members["labels"]["app"]}
+        objects["CronJob raftkv-backup"]["spec"]["jobTemplate"]["spec"]["template"].pop("metadata", None)
+        container(objects["CronJob raftkv-backup"]).pop("env")  # the chart adds the namespace to the endpoint
+        drawn = ("clusterIP", "clusterIPs")
+        return {name: item["spec"] | dict.fromkeys(drawn) for name, item in objects.items()}
+
+    here.helm("lint", "--strict", CHART)
+    here.helm("install", "raftkv", CHART, values="{monitoring: true, backup: {enabled: true}}")
+    plain = Namespace(here.kubernetes)
+    for path in ("base/raftkv.yaml", "backup/cronjob.yaml", "monitoring/servicemonitor.yaml"):
+        plain.kubectl("apply", "-f", str(MANIFESTS / path))
+    assert specs(here) == specs(plain)
+
+
+def test_the_values_of_the_manual(here: Namespace, tmp_path: Path) -> None:
+    here.helm("install", "prod", CHART, "--set=monitoring=true", values=block("Helm", after="For production"))
+    objects = here.objects()
+    members, backup = objects["StatefulSet prod-raftkv"], objects["CronJob prod-raftkv-backup"]
+    read = config(members, tmp_path)
+    assert (read.cluster_name, read.limits.quota_bytes, read.limits.history_ms_max) == ("prod", 2 << 30, 86_400_000)
+    assert members["spec"]["replicas"] == len(read.initial_cluster) == len(read.join) == 5
+    assert read.initial_cluster[read.name] == "prod-raftkv-0.prod-raftkv-peers.here.svc:2380"
+    for spec in (pod(members)["spec"], pod(backup)["spec"]):
+        assert (spec["imagePullSecrets"], spec["nodeSelector"]) == ([{"name": "registry"}], {"disk": "ssd"})
+        assert spec["tolerations"] == [{"key": "dedicated", "value": "raftkv", "effect": "NoSchedule"}]
+    for item in (*objects.values(), pod(members), pod(backup)):
+        labels = item["metadata"]["labels"]
+        assert (labels["app.kubernetes.io/name"], labels["app.kubernetes.io/instance"]) == ("raftkv", "prod")
+        assert {"app.kubernetes.io/version", "app.kubernetes.io/managed-by", "helm.sh/chart"} <= labels.keys()
+    assert_metrics_port(objects, "prod-raftkv", 2381)
+
+
+def assert_metrics_port(objects: dict[str, Object], name: str, number: int) -> None:
+    """Probes and Prometheus use it without TLS, and can reach it."""
+    member = container(objects[f"StatefulSet {name}"])
+    asked = {(member[probe]["httpGet"]["port"], member[probe]["httpGet"]["scheme"]) for probe in PROBES}
+    assert asked == {("metrics", "HTTP")}
+    ports = {"client": 2379, "peer": 2380, "metrics": number}
+    assert {port["name"]: port["containerPort"] for port in member["ports"]} == ports
+    assert {port["name"]: port["port"] for port in objects[f"Service {name}-peers"]["spec"]["ports"]} == ports
+    assert {"ports": [{"port": "metrics", "protocol": "TCP"}]} in objects[f"NetworkPolicy {name}"]["spec"]["ingress"]
+    (endpoint,) = objects[f"ServiceMonitor {name}"]["spec"]["endpoints"]
+    assert (endpoint["port"], endpoint.get("scheme")) == ("metrics", None)
+
+
+def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_path: Path) -> None:
+    values = """
+        monitoring: true
+        tls: {secretName: tls}
+        settings:
+          cluster_name: 20270101
+          limits_quota_bytes: 17179869184
+          fast_failover: false
+          snapshot_bytes_per_second_max: 0
+          log_level:
+          advertise: $(RAFTKV_NAME).example.com:2379
+          join: ["a:2379", "b:2379"]
+          initial_cluster: {raftkv-0: "a:2380", raftkv-1: "b:2380"}
+          trusted_ca_file: /etc/raftkv/tls/ca.crt
+          listen_metrics: "[::]:9000"
+    """
+    here.helm("install", "raftkv", CHART, "--set=settings.limits.history_ms_max=86400000", values=values)
+    objects = here.objects()
+    read = config(objects["StatefulSet raftkv"], tmp_path)
+    assert (read.cluster_name, read.fast_failover, read.log_level) == ("20270101", False, "info")
+    assert (read.limits.quota_bytes, read.limits.history_ms_max) == (16 << 30, 86_400_000)
+    assert read.snapshot_bytes_per_second_max == 0
+    assert (read.advertise, read.join) == ("raftkv-0.example.com:2379", ("a:2379", "b:2379"))
+    assert read.initial_cluster == {"raftkv-0": "a:2380", "raftkv-1": "b:2380"}
+    assert_metrics_port(objects, "raftkv", 9000)
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ("replicas: 5", "replicas"),
+        ("replicaCount: 0", "replicaCount"),
+        ("backup: {enable: true}", "enable"),
+        ("settings: {heartbeat: 100}", "heartbeat"),
+        ("settings: {heartbeat_ms: 100.5}", "heartbeat_ms"),
+        ("settings: {name: n1}", "'name'"),
+        ("settings: {limits: {quota: 1}}", "quota"),
+        ("settings: {limits: {quota_bytes: 8G}}", "quota_bytes"),
+        ("settings: {limits: {quota_bytes: 1GiB}, limits_quota_bytes: 2GiB}", "the same limit"),
+        ("{settings: {join_user: 'a:b'}, auth: {loginSecretName: root}}", "join_user"),
+        ("tls: {clientCertificates: true}", "tls.secretName"),
+        ("{tls: {secretName: a, clientCertificates: true}, settings: {listen_metrics: '127.0.0.1:1'}}", "probes"),
+    ],
+)
+def test_values_that_cannot_be_used_are_refused(here: Namespace, values: str, named: str) -> None:
+    assert named in here.refusal("template", "raftkv", CHART, values=values)
+
+
+def test_releases_share_a_namespace(here: Namespace) -> None:
+    releases = ("raftkv", "1.b", "x" * 52 + "a", "x" * 52 + "b")
+    for release in releases:
+        here.helm("install", release, CHART, values="{monitoring: true, backup: {enabled: true}}")
+    objects = here.objects()
+    assert len(objects) == 8 * len(releases)
+
+    def releases_of(selector: dict[str, str], candidates: list[Object]) -> list[str]:
+        labels = [item["metadata"]["labels"] for item in candidates]
+        return [found["app.kubernetes.io/instance"] for found in labels if selector.items() <= found.items()]
+
+    pods = [pod(item) for item in objects.values() if item["kind"] in ("StatefulSet", "CronJob")]
+    services = [item for item in objects.values() if item["kind"] == "Service"]
+    for name, item in objects.items():
+        if selector := item["spec"].get("selector") or item["spec"].get("podSelector"):
+            candidates = services if item["kind"] == "ServiceMonitor" else pods
+            selected = releases_of(selector.get("matchLabels", selector), candidates)
+            assert selected == [item["metadata"]["labels"]["app.kubernetes.io/instance"]], name
+
+
+def test_the_backups_outlive_the_job_and_the_release(here: Namespace) -> None:
+    claim = "PersistentVolumeClaim prod-raftkv-backups"
+    here.helm("install", "prod", CHART, "--set=backup.enabled=true")
+    kept = {claim: identities(here.objects())[claim]}
+    here.helm("upgrade", "prod", CHART, "--set=backup.enabled=false")
+    after = identities(here.objects())
+    assert kept.items() <= after.items() and "CronJob prod-raftkv-backup" not in after
+    here.helm("upgrade", "prod", CHART, "--set=backup.enabled=true")
+    here.helm("uninstall", "prod")
+    assert identities(here.objects()) == kept
+    here.helm("install", "prod", CHART, "--set=backup.enabled=true")
+    assert kept.items() <= identities(here.objects()).items()
+
+
+@pytest.mark.parametrize("server_side", ["true", "false"])
+def test_an_upgrade_stops_no_member(here: Namespace, server_side: str, tmp_path: Path) -> None:
+    upgrade = ("upgrade", "--install", "raftkv", CHART, f"--server-side={server_side}", "--reset-values")
+    here.helm(*upgrade, "--set=replicaCount=1")
+    here.helm(*upgrade)
+    assert here.replicas() == 3
+    here.scale(5)
+    assert "scaled to 5" in here.helm(*upgrade, "--set=image=raftkv:new")
+    assert here.replicas() == 5
+    assert "`raftkv member remove raftkv-4`" in here.refusal(*upgrade, "--set=replicaCount=4")
+    here.helm(*upgrade, "--set=replicaCount=5")
+    assert "set replicaCount=5" in here.refusal(*upgrade), "the value was forgotten"
+    here.helm(*upgrade, "--set=replicaCount=7", *(["--force-conflicts"] if server_side == "true" else []))
+    assert here.replicas() == 7
+    here.scale(3)
+    here.helm(*upgrade)
+    assert here.replicas() == 3
+    here.scale(0)  # for a restore
+    here.helm(*upgrade)
+    assert here.replicas() == 0
+    assert len(config(here.objects()["StatefulSet raftkv"], tmp_path).initial_cluster) == 3
+
+
+def test_a_new_installation_starts_all_members_that_have_claims(here: Namespace) -> None:
+    here.create_claims("raftkv", 5)
+    assert "data-raftkv-3" in here.refusal("install", "raftkv", CHART)
+    here.helm("install", "raftkv", CHART, "--set=replicaCount=5")
+
+
+@pytest.mark.parametrize("flags", [["--reuse-values"], ["--server-side=false", "--set=backup.size=1Gi"]], ids=str)
+def test_a_release_of_the_old_chart_keeps_its_volumes(
+    here: Namespace, old_chart: Path, flags: list[str], tmp_path: Path
+) -> None:
+    """Even if the same upgrade switches the backups off."""
+    values = "{storage: {size: 1Gi, className: ssd}, tls: {secretName: tls}, settings: {log_level: debug}}"
+    backup = ("--set=backup.enabled=true", "--set=backup.size=7Gi")
+    here.helm("install", "prod", old_chart, *backup, *(flag for flag in flags if "server" in flag), values=values)
+    here.create_claims("raftkv", 5)
+    here.scale(5)
+    before = here.objects()
+    notes = here.helm("upgrade", "prod", CHART, "--set=backup.enabled=false", *flags, values=values)
+    assert "fullnameOverride: raftkv" in notes
+    after = here.objects()
+    del before["CronJob raftkv-backup"]
+    assert identities(after) == identities(before)
+    assert here.replicas() == 5
+    old, new = (config(objects["StatefulSet raftkv"], tmp_path) for objects in (before, after))
+    assert dataclasses.replace(new, initial_cluster=old.initial_cluster, join=old.join) == old
+    assert "fullnameOverride=raftkv" in here.refusal("upgrade", "prod", CHART, "--set=fullnameOverride=other")
+
+    here.helm("install", "second", CHART)
+    for release in ("second", "prod"):
+        here.helm("uninstall", release)
+    claims = {name: uid for name, uid in identities(before).items() if name.startswith("PersistentVolumeClaim")}
+    assert identities(here.objects()) == claims
+    assert "fullnameOverride=raftkv" in here.refusal("install", "prod", CHART)
+    here.helm("install", "prod", CHART, *backup, "--set=fullnameOverride=raftkv,replicaCount=5", values=values)
+    assert claims.items() <= identities(here.objects()).items()
+
+
+def test_a_cluster_name_that_the_old_chart_wrote_twice_is_kept(
+    here: Namespace, old_chart: Path, tmp_path: Path
+) -> None:
+    """Helm 3 installed it, because it does not apply on the server."""
+    flags = ("--server-side=false", "--set=settings.cluster_name=prod")
+    here.helm("install", "raftkv", old_chart, *flags)
+    here.helm("upgrade", "raftkv", CHART, *flags)
+    assert config(here.objects()["StatefulSet raftkv"], tmp_path).cluster_name == "prod"
+
+
+def example(here: Namespace, folder: Path) -> Path:
+    """A copy of the example with all its patches, for this namespace."""
+    copy = shutil.copytree(MANIFESTS, folder / "kubernetes") / "example"
+    path = copy / "kustomization.yaml"
+    path.write_text(path.read_text().replace("# - {", "- {").replace("namespace: raftkv", f"namespace: {here.name}"))
+    return copy
+
+
+def test_a_kustomization_stops_no_member_and_keeps_the_backups(here: Namespace, tmp_path: Path) -> None:
+    folder = example(here, tmp_path)
+    apply, delete = (
+        [re.sub("^(FOLDER|deploy/.*)$", str(folder), word) for word in shlex.split(command)]
+        for command in re.findall(r"`kubectl (\w+ -k [^`]*)`", section("Kustomize"))
+    )
+    here.kubectl(*apply)
+    assert_metrics_port(here.objects(), "raftkv", 2381)
+    here.scale(5)
+    assert ".spec.replicas" in here.kubernetes.ask(*apply).stderr
+    path = folder / "kustomization.yaml"
+    path.write_text(path.read_text().replace("count: 3", "count: 5"))
+    here.kubectl(*apply)
+    assert here.replicas() == 5
+    here.kubectl(*delete)
+    assert list(here.objects()) == ["PersistentVolumeClaim raftkv-backups"]
+    assert here.kubectl("get", "namespace", here.name, "-o", "jsonpath={.status.phase}") == "Active"
+
+
+@pytest.mark.parametrize("tool", ["helm", "helm without client certificates", "kustomize"])
+def test_real_members_pass_probes_join_and_are_backed_up(here: Namespace, tool: str, tmp_path: Path) -> None:
+    """With TLS and users."""
+    if tool == "kustomize":
+        here.kubectl("apply", "--server-side", "-k", str(example(here, tmp_path)))
+    else:
+        flags = f"--set=replicaCount=3,tls.clientCertificates={str(tool == 'helm').lower()}"
+        here.helm("install", "raftkv", CHART, flags, values=block("Helm", after="For production"))
+    objects = here.objects()
+    member, backup = container(objects["StatefulSet raftkv"]), container(objects["CronJob raftkv-backup"])
+
+    def run(where: Object, *words: str) -> None:
+        done = run_raftkv(*words, environment=pods.environment(where, "raftkv-0"))
+        assert done.returncode == 0, done.stderr.decode()
+
+    def start(*names: str) -> None:
+        processes = [pods.start(member, name) for name in names]
+        wait_until(
+            lambda: all(pods.passes(member, name, probe) for name in names for probe in PROBES),
+            f"{names} to pass their probes",
+            deadline_s=WAIT_SECONDS,
+            interval_s=0.5,
+            seen=lambda: [process.log_text() for process in processes],
+        )
+
+    def back_up(name: str) -> None:
+        (tmp_path / name).mkdir()
+        run(backup, *(str(tmp_path / name) if word == "/backup" else word for word in backup["args"]))
+        assert len(list((tmp_path / name).glob("*.rkv"))) == 1
+
+    with contextlib.closing(LocalPods(tmp_path, "raftkv")) as pods:
+        start("raftkv-0", "raftkv-1", "raftkv-2")
+        back_up("before the user exists")
+        run(member, "user", "add", "root", "--new-user-password", LOGIN["password"])
+        run(member, "user", "grant-role", "root", "root")
+        run(member, "auth", "enable")
+        start("raftkv-3")
+        back_up("with users")
