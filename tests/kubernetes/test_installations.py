@@ -3,6 +3,7 @@
 No controller runs, so a test makes the members' claims itself, and a deleted claim stays with a deletionTimestamp.
 """
 
+import argparse
 import contextlib
 import dataclasses
 import itertools
@@ -16,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.config.config import DaemonConfig, load_config
+from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.etcd_clients.environments import missing
@@ -136,8 +137,13 @@ def container(workload: Object) -> Object:
 
 def config(stateful_set: Object, folder: Path) -> DaemonConfig:
     """What the first member reads."""
-    environment = variables(container(stateful_set), f"{stateful_set['metadata']['name']}-0")
-    return load_config({}, {"RAFTKV_DATA_DIR": str(folder), **environment}, directory=folder)
+    member = container(stateful_set)
+    environment = variables(member, f"{stateful_set['metadata']['name']}-0")
+    parser = argparse.ArgumentParser()
+    parser.add_argument("verb", choices=["serve"])
+    add_arguments(parser)
+    flags = vars(parser.parse_args(member.get("args", ["serve"])))
+    return load_config(flags, {"RAFTKV_DATA_DIR": str(folder), **environment}, directory=folder)
 
 
 def identities(objects: dict[str, Object]) -> dict[str, str]:
@@ -342,8 +348,12 @@ def test_a_cluster_name_that_the_old_chart_wrote_twice_is_kept(
     """Helm 3 installed it, because it does not apply on the server."""
     flags = ("--server-side=false", "--set=settings.cluster_name=prod")
     here.helm("install", "raftkv", old_chart, *flags)
-    here.helm("upgrade", "raftkv", CHART, *flags)
-    assert config(here.objects()["StatefulSet raftkv"], tmp_path).cluster_name == "prod"
+    for _ in range(2):
+        here.helm("upgrade", "raftkv", CHART, *flags)
+        members = here.objects()["StatefulSet raftkv"]
+        assert config(members, tmp_path).cluster_name == "prod"
+        assert variables(container(members), "raftkv-0").get("RAFTKV_CLUSTER_NAME", "prod") == "prod"
+    assert "args" not in container(members)
 
 
 def example(here: Namespace, folder: Path) -> Path:

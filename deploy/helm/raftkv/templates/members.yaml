@@ -17,6 +17,14 @@
   {{- $founders = append $founders (printf "%s-%d=%s-%d.$(RAFTKV_PEERS_DOMAIN):2380" $name . $name .) }}
   {{- $join = append $join (printf "%s-%d.$(RAFTKV_PEERS_DOMAIN):2379" $name .) }}
 {{- end }}
+{{- $defaults := dict
+  "cluster_name" "raftkv"
+  "peers_domain" (printf "%s-peers.$(RAFTKV_NAMESPACE).svc" $name)
+  "advertise" "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379"
+  "advertise_peer" "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380"
+  "initial_cluster" (join "," $founders)
+  "join" (join "," $join) }}
+{{- $settings = merge $settings $defaults }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -118,6 +126,9 @@ spec:
       containers:
         - name: raftkv
           image: {{ .Values.image | quote }}
+          {{- with include "raftkv.flags" (list .Release.Namespace $name $settings) }}
+          args: [serve{{ . }}]
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -129,17 +140,17 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: RAFTKV_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - {name: RAFTKV_CLUSTER_NAME, value: {{ $settings.cluster_name | default "raftkv" | quote }}}
+            - {name: RAFTKV_CLUSTER_NAME, value: {{ quote $settings.cluster_name }}}
             # With the namespace, because clients of other namespaces connect to these names, too.
-            - {name: RAFTKV_PEERS_DOMAIN, value: {{ $settings.peers_domain | default (printf "%s-peers.$(RAFTKV_NAMESPACE).svc" $name) | quote }}}
-            - {name: RAFTKV_ADVERTISE, value: {{ $settings.advertise | default "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379" | quote }}}
-            - {name: RAFTKV_ADVERTISE_PEER, value: {{ $settings.advertise_peer | default "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380" | quote }}}
+            - {name: RAFTKV_PEERS_DOMAIN, value: {{ quote $settings.peers_domain }}}
+            - {name: RAFTKV_ADVERTISE, value: {{ quote $settings.advertise }}}
+            - {name: RAFTKV_ADVERTISE_PEER, value: {{ quote $settings.advertise_peer }}}
             # Both count only while a volume is empty: these members found the cluster once all of them run and are empty,
             # unless it answers at an address in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
-            - {name: RAFTKV_INITIAL_CLUSTER, value: {{ dig "initial_cluster" (join "," $founders) $settings | quote }}}
-            - {name: RAFTKV_JOIN, value: {{ dig "join" (join "," $join) $settings | quote }}}
-            {{- range $setting, $text := omit $settings "cluster_name" "peers_domain" "advertise" "advertise_peer" "initial_cluster" "join" }}
-            {{- if $text }}
+            - {name: RAFTKV_INITIAL_CLUSTER, value: {{ quote $settings.initial_cluster }}}
+            - {name: RAFTKV_JOIN, value: {{ quote $settings.join }}}
+            {{- range $setting, $text := $settings }}
+            {{- if and $text (not (hasKey $defaults $setting)) }}
             - {name: RAFTKV_{{ upper $setting }}, value: {{ quote $text }}}
             {{- end }}
             {{- end }}
