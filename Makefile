@@ -133,7 +133,7 @@ test-patroni: $(STAMP) ## PostgreSQL under Patroni 4, with raftkv as its etcd
 	@tools/install_packages.sh postgresql
 	$(PYTEST) -rs -m patroni tests/etcd_clients
 
-test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd; needs micromamba; two minutes
+test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd, and the Helm chart; needs micromamba; four minutes
 	$(PYTEST) -rs tests/kubernetes
 
 bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## torchft's rate while something fails every 30 s; 20 minutes
