@@ -13,7 +13,7 @@ import json
 import struct
 from collections import Counter
 from contextlib import contextmanager
-from typing import BinaryIO, Final, Iterator
+from typing import Any, BinaryIO, Final, Iterator
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -160,7 +160,8 @@ class EtcdContents:
         for key, value in self.file.items(b"lease"):
             (lease_id,) = struct.unpack(">q", key)
             # The API has no message for this record, so its fields are read by their numbers.
-            seconds = {field.field_number: field.data for field in UnknownFieldSet(Empty.FromString(value))}
+            fields: Any = UnknownFieldSet(Empty.FromString(value))
+            seconds = {field.field_number: field.data for field in fields}
             ttl_ms, remaining_ms = (1000 * seconds.get(number, 0) for number in (_LEASE_TTL, _LEASE_REMAINING))
             if not lease_id or not 0 < ttl_ms <= LEASE_TTL_MS_MAX:
                 raise self.file.damage(f"the lease {lease_id:x} is invalid")
