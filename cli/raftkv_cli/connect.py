@@ -4,6 +4,7 @@ import os
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Iterator
 
+from raftkv.errors import Unreachable
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.settings import Settings
@@ -35,7 +36,14 @@ def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
     # still has its grace.
     client = Client(**client_arguments(settings), **options, lease_process=False)
     with client, silence_reported(client, settings) if is_terminal() else nullcontext():
-        yield client
+        try:
+            yield client
+        except Unreachable as error:
+            # etcd accepts the connection, and then waits for the rest of an HTTP request.
+            if client._was_reached or is_etcd(settings) or "(timed out)" not in error.message:
+                raise
+            advice = "if the server is etcd, write etcd:// in front of the endpoints"
+            raise Unreachable(f"{error.message}; {advice}", details=error.details) from None
 
 
 @contextmanager

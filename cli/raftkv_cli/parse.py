@@ -31,7 +31,9 @@ GLOBAL_OPTIONS = (
     Option("--cert", "client certificate, for members that require one (RAFTKV_CERT)", "FILE"),
     Option("--key", "private key of --cert (RAFTKV_KEY)", "FILE"),
     Option("--insecure-skip-tls-verify", "use TLS without verifying certificates (testing only)"),
-    Option("--timeout", "maximum time for one request (default 5)", "SECONDS", convert=positive_seconds),
+    Option(
+        "--timeout", "maximum time for one request (default 5, or 30 at a start)", "SECONDS", convert=positive_seconds
+    ),
     OUTPUT,
 )
 HELP = Option("--help", "show this help", short="-h")

@@ -237,6 +237,19 @@ def test_an_empty_etcd_and_one_that_runs(start_etcd, target, api):
     assert api(target["n1"])(PUT, rpc.PutRequest(key=b"a")).header.revision == 2
 
 
+def test_the_slips_of_a_move_are_named(start_etcd):
+    etcd = start_etcd()
+    said = run_raftkv("export", "--endpoints", etcd.client_endpoint, "--timeout", "1").stderr
+    assert b"write etcd:// in front of the endpoints" in said
+    etcd.kill()
+    assert b"etcd's file member/snap/db" in run_raftkv("snapshot", "status", str(etcd.data_directory)).stderr
+    file = etcd.data_directory / "member/snap/db"
+    assert b"this etcd was killed" in run_raftkv("snapshot", "status", str(file)).stderr
+    etcd.start()
+    etcd.wait_ready()
+    assert b"killed" not in run_raftkv("snapshot", "status", str(stop(etcd))).stderr
+
+
 @pytest.fixture(scope="module")
 def snapshot(tmp_path_factory):
     """With branches, values that cover several pages, a lease, and a deletion at the compacted revision 402."""

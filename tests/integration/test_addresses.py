@@ -70,6 +70,8 @@ def test_the_advice_of_doctor_mends_wrong_announced_addresses(make_cluster, spar
     assert new.terminate() == 0
     new.start(environment={"RAFTKV_ADVERTISE": spare})
     wait_said("it is connected with n1, so it runs")
+    with_both = run_raftkv("--endpoints", cluster.endpoints, "doctor").stdout.decode()
+    assert f"n2: answers at {new.client_endpoint}, but announces {spare}, which refuses connections" in with_both
     assert new.terminate() == 0
     new.start()
     new.wait_ready()

@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Mapping
 
+from raftkv.client.results import Member
 from raftkv.client.sansio.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from raftkv.server.storage.recovery import Survivor
 
 RECOVER = "Without such a majority, `raftkv recover` makes a new cluster of what is left"
+ANNOUNCED_SECONDS = 1.0
 NAMED_MAX = 3  # prefixes, and writers, in a finding
 
 
@@ -53,11 +55,34 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     except RaftKVError:
         members = []  # no leader, or not allowed: the status says enough
     names = ", ".join(str(row["name"]) for row in rows if row["name"])
-    findings = diagnose(rows, members)
+    findings = diagnose(rows, members) + check_announced(call, rows, members)
     if any(map(is_short_of_space, rows)):
         with suppress(RaftKVError):  # older members have no such report
             findings += usage_findings(read_usage(call, rows))
     return f"{len(rows)} members ({names})", findings, answered
+
+
+def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member]) -> list[Finding]:
+    """Try the announced address of each member that has answered at another one.
+
+    A name that is unknown here, or silence, is normal outside of the members' network, and is not reported.
+    """
+    engine, answering = call.client._kv_engine, {row["id"] for row in rows if row["role"] != UNREACHABLE}
+    findings = []
+    for member in members:
+        answered_at = engine.cluster_view.addresses_of(member.id)[:1] if member.id in answering else []
+        if not member.address or answered_at in ([], [member.address]):
+            continue
+        (reply,) = engine.ask_status([member.address], ANNOUNCED_SECONDS)
+        if isinstance(reply, RaftKVError):
+            found = "which refuses connections" if "connection refused" in reply.message.lower() else ""
+        else:
+            found = "where another member answers" if reply["id"] != member.id else ""
+        if found:
+            text = f"answers at {answered_at[0]}, but announces {member.address}, {found}"
+            repair = "unless only this machine cannot use that address, restart it with an advertise that leads to it"
+            findings.append(Finding(NOTICE, member.name, text, repair))
+    return findings
 
 
 def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:

@@ -218,6 +218,8 @@ def restore(call: Call) -> None:
 
 
 def existing_file(path: str) -> str:
+    if Path(path).is_dir():
+        raise Failed(f"{path} is a folder: name a backup, a snapshot of etcd, or etcd's file member/snap/db")
     if not Path(path).is_file():
         raise Failed(f"there is no file {path}")
     return path

@@ -33,7 +33,7 @@ class Source:
 @contextmanager
 def open_etcd_file(path: Path, *, with_users: bool = True) -> Iterator["EtcdContents | None"]:
     """The verified contents, or None if it is no file of etcd. Raises as `EtcdContents`."""
-    with path.open("rb") as file:
+    with path.absolute().open("rb") as file:
         if not is_bbolt(file):
             yield None
             return

@@ -134,7 +134,7 @@ def verify(path: str) -> tuple[int, str]:
         magic, size_bytes, stated = TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
         if magic != MAGIC:
             if not _is_store_file(file, total_bytes):
-                raise Corruption(f"{path} is not a raftkv backup, or is truncated")
+                raise Corruption(f"{path} is not a raftkv backup, or is truncated; it is no snapshot of etcd either")
             try:
                 check_whole(path, _MAP_BYTES)
             except Corruption:

@@ -13,6 +13,7 @@ import json
 import struct
 from collections import Counter
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, BinaryIO, Final, Iterator
 
 from google.protobuf.empty_pb2 import Empty
@@ -58,6 +59,7 @@ class EtcdContents:
             self.compact_revision: int = max((_POSITION.unpack(mark)[0] for mark in marks if mark), default=-1)
             self.members = sorted(str(json.loads(value).get("name", "")) for _, value in self.file.items(b"members"))
             self._note_alarms()
+        self._note_kill(Path(file.name))
         self.revision = max(1, self.compact_revision)
         self.events_count = 0
         lease_of_key = self._survey_events()
@@ -78,6 +80,14 @@ class EtcdContents:
             alarm = rpc_pb2.AlarmMember.FromString(key)
             if alarm.alarm == rpc_pb2.CORRUPT:
                 self.notes.append(f"etcd had the alarm CORRUPT for member {alarm.memberID:x}: its members differed")
+
+    def _note_kill(self, path: Path) -> None:
+        """etcd keeps its next log file ready under a temporary name, and deletes it when it shuts down."""
+        if path.match("snap/db") and (left := next(path.parent.parent.glob("wal/*.tmp"), None)):
+            self.notes.append(
+                f"{left} shows that this etcd was killed, so its last writes may be missing from this file: "
+                "start it and stop it with SIGTERM, unless you have done so since"
+            )
 
     # Keys and their history.
 
