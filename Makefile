@@ -222,8 +222,10 @@ check-others:
 # The two tests of eight replicas take as long as all others, and xdist would let another file wait behind them.
 TORCH_PYTEST := PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rfEs -o faulthandler_timeout=1500 -m "$(ONLY)"
 REPLICAS := tests/pytorch/test_eight_replicas.py
+SLOW_TORCH := $(addprefix tests/pytorch/test_,sequences.py outages.py)  # they begin first, so that they end with the others
 torch-files:
-	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),$(PARALLEL)) --no-loadscope-reorder --ignore=$(REPLICAS) tests/pytorch
+	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),-n 4 --dist loadfile) --no-loadscope-reorder \
+		$(SLOW_TORCH) $(filter-out $(SLOW_TORCH) $(REPLICAS),$(sort $(wildcard tests/pytorch/test_*.py)))
 torch-replicas:
 	$(TORCH_PYTEST) -n 2 $(REPLICAS)
 

@@ -1,4 +1,4 @@
-"""Unchanged torchft trains on for a quarter of an hour, while its replicas, its hosts and members fail.
+"""Unchanged torchft trains on while its replicas, its hosts and members fail.
 
 How much of its speed it keeps depends on the machine's load, so torchft_rate.py measures that.
 """
@@ -9,26 +9,24 @@ import signal
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
-
 from .torchft_job import Job
 
 PHASE_S_MAX = 1_500  # of a test, see tests/conftest.py
-KILLS, KILL_INTERVAL_S = 20, 30
+KILLS = 20
 FROZEN_S = 10
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["torchft", "torchft-nightly"])
-def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, tmp_path, version):
+def test_eight_replicas_while_something_fails_again_and_again(cluster, start, tmp_path, version):
     job = Job(start, cluster, tmp_path, hosts=8, version=version, step_s=0.5)
     job.wait_for_all()
     draw = random.Random(version)
     for number in range(KILLS):
         job.fail(number, draw)
-        assert job.run_for(KILL_INTERVAL_S), f"no step after failure {number}: {job.report()}"
+        job.wait_for_steps(f"after failure {number}")
+        job.wait_for_all()
 
-    job.wait_for_all()
     frozen = job.replica(3)
     os.kill(frozen, signal.SIGSTOP)
     assert job.run_for(FROZEN_S), "a frozen process"
@@ -50,7 +48,6 @@ def test_eight_replicas_while_something_fails_every_30_seconds(cluster, start, t
     job.run_for(60)
     for member in cluster.nodes[:2]:
         member.start()
-    step = job.step
-    wait_until(lambda: job.step > step + 5, "steps after a minute without a majority", deadline_s=60, seen=job.report)
+    job.wait_for_steps("after a minute without a majority")
     assert job.hosts == hosts, "no replica has ended meanwhile"
     job.check()

@@ -75,6 +75,11 @@ class Job:
 
         wait_until(together, "steps of all replicas", deadline_s=deadline_s, seen=self.report, interval_s=0.2)
 
+    def wait_for_steps(self, when):
+        """Wait for more steps than can have been under way."""
+        step = self.step
+        wait_until(lambda: self.step > step + 5, f"steps {when}", deadline_s=60, seen=self.report, interval_s=0.2)
+
     def run_for(self, seconds):
         """Let it train, and return the number of steps."""
         before, ends_s = self.step, time.monotonic() + seconds
