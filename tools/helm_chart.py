@@ -23,6 +23,16 @@ SWITCH: Schema = {"type": "boolean"}
 QUANTITY: Schema = {"type": ["string", "number"], "pattern": r"^[0-9.]+([eE][0-9]+|[mkMGTPE]|[KMGTPE]i)?$"}
 # The templates explain the 45 characters.
 NAME: Schema = {**OPTIONAL_TEXT, "pattern": "^([a-z]([-a-z0-9]*[a-z0-9])?)?$", "maxLength": 45}
+# What `snapshot save --keep` takes: a number as Python reads it, and a unit. The second pattern refuses zero.
+DIGITS = "[0-9](_?[0-9])*"
+AGE: Schema = {
+    "type": ["string", "number"],
+    "exclusiveMinimum": 0,
+    "allOf": [
+        {"pattern": rf"^\s*\+?({DIGITS}(\.({DIGITS})?)?|\.{DIGITS})([eE][-+]?0*[0-9]{{1,2}})?\s*[smhd]?$"},
+        {"pattern": "^[^eE]*[1-9]"},
+    ],
+}
 # As with a variable, an empty setting is unset.
 NUMBER: Schema = {"type": ["integer", "string", "null"], "minimum": 0, "maximum": NUMBER_MAX}
 KINDS: dict[str, Schema] = {
@@ -85,7 +95,7 @@ def schema_text() -> str:
         tls=only(secretName=OPTIONAL_TEXT, clientCertificates=SWITCH),
         auth=only(loginSecretName=OPTIONAL_TEXT),
         monitoring=SWITCH,
-        backup=only(enabled=SWITCH, size=QUANTITY, keep={"type": ["string", "integer"]}, loginSecretName=OPTIONAL_TEXT),
+        backup=only(enabled=SWITCH, size=QUANTITY, keep=AGE, loginSecretName=OPTIONAL_TEXT),
         # A parent chart passes these two to its dependencies.
         **{"global": {"type": "object"}, "enabled": SWITCH},
     )

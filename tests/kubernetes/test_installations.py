@@ -210,6 +210,9 @@ def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_pat
           fast_failover: false
           snapshot_bytes_per_second_max: 0
           log_level:
+          data_dir: /var/lib/raftkv/data
+          listen: ["127.0.0.1:3000", "*:2379"]
+          listen_peer: "[::]:2380"
           advertise: $(RAFTKV_NAME).example.com:2379
           join: ["a:2379", "b:2379"]
           initial_cluster: {raftkv-0: "a:2380", raftkv-1: "b:2380"}
@@ -222,6 +225,7 @@ def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_pat
     assert (read.cluster_name, read.fast_failover, read.log_level) == ("20270101", False, "info")
     assert (read.limits.quota_bytes, read.limits.history_ms_max) == (16 << 30, 86_400_000)
     assert read.snapshot_bytes_per_second_max == 0
+    assert (read.listen, read.listen_peer) == (("127.0.0.1:3000", "*:2379"), ("[::]:2380",))
     assert (read.advertise, read.join) == ("raftkv-0.example.com:2379", ("a:2379", "b:2379"))
     assert read.initial_cluster == {"raftkv-0": "a:2380", "raftkv-1": "b:2380"}
     assert_metrics_port(objects, "raftkv", 9000)
@@ -242,6 +246,14 @@ def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_pat
         ("{settings: {join_user: 'a:b'}, auth: {loginSecretName: root}}", "join_user"),
         ("tls: {clientCertificates: true}", "tls.secretName"),
         ("{tls: {secretName: a, clientCertificates: true}, settings: {listen_metrics: '127.0.0.1:1'}}", "probes"),
+        ("backup: {keep: week}", "keep"),
+        ("backup: {keep: 0}", "keep"),
+        ("backup: {keep: 0d}", "keep"),
+        ("settings: {data_dir: /var/lib/raftkv2}", "not on the member's volume"),
+        ("settings: {data_dir: /var/lib/raftkv/../x}", "not on the member's volume"),
+        ("settings: {listen: '0.0.0.0:3000'}", "port 2379"),
+        ("settings: {listen: ['127.0.0.1:2379', '*:12379']}", "port 2379"),
+        ("settings: {listen_peer: '*:2379'}", "port 2380"),
     ],
 )
 def test_values_that_cannot_be_used_are_refused(here: Namespace, values: str, named: str) -> None:
@@ -280,6 +292,104 @@ def test_the_backups_outlive_the_job_and_the_release(here: Namespace) -> None:
     assert identities(here.objects()) == kept
     here.helm("install", "prod", CHART, "--set=backup.enabled=true")
     assert kept.items() <= identities(here.objects()).items()
+    here.helm("uninstall", "prod")
+    other = ("install", "other", CHART, "--set=backup.enabled=true,fullnameOverride=prod-raftkv")
+    assert "ownership" in here.refusal(*other)
+    here.helm(*other, "--take-ownership")
+    assert kept.items() <= identities(here.objects()).items()
+
+
+def test_an_upgrade_protects_the_backups_again_after_a_rollback(here: Namespace, old_chart: Path) -> None:
+    claim, policy = "PersistentVolumeClaim raftkv-backups", "helm.sh/resource-policy: keep"
+    here.helm("install", "prod", old_chart, "--set=backup.enabled=true")
+    kept = {claim: identities(here.objects())[claim]}
+    assert "DELETES THE BACKUPS" in here.helm("upgrade", "prod", CHART)
+    here.helm("rollback", "prod", "1")
+    assert policy not in here.helm("get", "manifest", "prod")
+    here.helm("upgrade", "prod", CHART)
+    assert policy in here.helm("get", "manifest", "prod")
+    here.helm("uninstall", "prod")
+    assert identities(here.objects()) == kept
+
+
+def test_a_rollback_after_scaling_needs_force(here: Namespace) -> None:
+    here.helm("install", "raftkv", CHART)
+    here.scale(5)
+    assert ".spec.replicas" in here.refusal("rollback", "raftkv", "1")
+    here.helm("rollback", "raftkv", "1", "--force-conflicts")
+    assert here.replicas() == 3
+
+
+@pytest.mark.parametrize(
+    ("change", "advice", "advice_back"),
+    [
+        ("settings.cluster_name=prod", "set settings.cluster_name=raftkv", "set settings.cluster_name=prod"),
+        ("tls.secretName=tls", "switches TLS on", "switches TLS off"),
+        ("settings.data_dir=/var/lib/raftkv/a", "data_dir=/var/lib/raftkv.", "data_dir=/var/lib/raftkv/a."),
+    ],
+)
+def test_some_changes_need_a_stopped_cluster(here: Namespace, change: str, advice: str, advice_back: str) -> None:
+    upgrade = ("upgrade", "raftkv", CHART, "--reset-values")
+    here.helm("install", "raftkv", CHART)
+    assert advice in here.refusal(*upgrade, f"--set={change}")
+    here.scale(0)
+    here.helm(*upgrade, f"--set={change}")
+    assert here.replicas() == 0
+    here.scale(3)
+    here.helm(*upgrade, f"--set={change.replace('=tls', '=renewed')},image=raftkv:new")
+    assert advice_back in here.refusal(*upgrade), "the value was forgotten"
+
+
+def test_sizes_that_kubernetes_refuses_change_nothing(here: Namespace) -> None:
+    here.helm("install", "raftkv", CHART, values="{storage: {size: 1.5Gi}, backup: {enabled: true, size: 2000M}}")
+    upgrade = ("upgrade", "raftkv", CHART, "--reuse-values")
+    before = here.objects()
+    for change, advice in {
+        "storage.size=2Gi": "set storage.size=1536Mi",
+        "storage.className=ssd": 'set storage.className=""',
+        "backup.size=2Gi": "set backup.size=2G",
+    }.items():
+        assert advice in here.refusal(*upgrade, f"--set={change},monitoring=true")
+    assert here.objects() == before
+    here.helm(*upgrade, values="{storage: {size: 1610612736}, backup: {size: '2e9'}}")
+
+
+def test_the_volumes_grow_as_the_manual_says(here: Namespace) -> None:
+    growing = {"metadata": {"name": "growing"}, "provisioner": "example.com/none", "allowVolumeExpansion": True}
+    here.create({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", **growing})
+    here.helm("install", "raftkv", CHART, "--set=storage.className=growing,backup.enabled=true")
+    members = here.objects()["StatefulSet raftkv"]["spec"]
+    # What the controllers do: they make the claims with the labels of the selector, and bind them.
+    names = [f"data-raftkv-{number}" for number in range(3)]
+    for name in names:
+        metadata = {"name": name, "labels": members["selector"]["matchLabels"]}
+        spec = members["volumeClaimTemplates"][0]["spec"]
+        here.create({"kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec})
+    here.kubectl("patch", "pvc", "raftkv-backups", "-p", '{"spec": {"storageClassName": "growing"}}')
+    here.kubectl("patch", "pvc", *names, "raftkv-backups", "--subresource=status", "-p", '{"status":{"phase":"Bound"}}')
+
+    grow, delete, upgrade = block("Grow the volumes").splitlines()
+    grow = grow.replace("kubectl", f"kubectl --namespace={here.name}")
+    subprocess.run(["sh", "-c", grow], env=here.kubernetes.environment, timeout=KUBECTL_SECONDS_MAX, check=True)
+    here.kubectl(*delete.split()[1:], "--wait=false")
+    # What the garbage collector does once the pods are orphans.
+    here.kubectl("patch", "statefulset", "raftkv", "--type=merge", "-p", '{"metadata": {"finalizers": null}}')
+    here.helm(*(CHART if word.startswith("deploy/") else word for word in upgrade.split()[1:]))
+    objects = here.objects()
+    claims = [objects[f"PersistentVolumeClaim {name}"] for name in names]
+    claims += objects["StatefulSet raftkv"]["spec"]["volumeClaimTemplates"]
+    assert [claim["spec"]["resources"]["requests"]["storage"] for claim in claims] == ["64Gi"] * 4
+    assert objects["StatefulSet raftkv"]["spec"]["template"] == members["template"], "no pod restarts"
+
+    resize = ("upgrade", "raftkv", CHART, "--reuse-values")
+    here.helm(*resize, "--set=backup.size=1Ti")
+    assert "set backup.size=1Ti" in here.refusal(*resize, "--set=backup.size=100Gi")
+
+
+@pytest.mark.parametrize("more", ["", ",tls.secretName=tls", ",settings.allow_insecure_peers=true"])
+def test_the_notes_say_what_authentication_needs(here: Namespace, more: str) -> None:
+    notes = here.helm("install", "raftkv", CHART, f"--set=auth.loginSecretName=root{more}")
+    assert ("fails with insecure_peers" in notes) == (not more)
 
 
 @pytest.mark.parametrize("server_side", ["true", "false"])
@@ -353,6 +463,7 @@ def test_a_cluster_name_that_the_old_chart_wrote_twice_is_kept(
         members = here.objects()["StatefulSet raftkv"]
         assert config(members, tmp_path).cluster_name == "prod"
         assert variables(container(members), "raftkv-0").get("RAFTKV_CLUSTER_NAME", "prod") == "prod"
+        assert "set settings.cluster_name=prod" in here.refusal("upgrade", "raftkv", CHART, "--reset-values")
     assert "args" not in container(members)
 
 

@@ -12,6 +12,7 @@ replicaCount: 3
 nameOverride: ""  # replaces "raftkv" in this rule
 fullnameOverride: ""  # replaces the whole name
 
+# An upgrade refuses to change these. The manual has the steps to grow the volumes.
 storage:
   size: 32Gi  # three times quota_bytes (8 GiB), and the log
   className: ""  # of the cluster, if empty. A local SSD: every write waits for its fsync
@@ -25,26 +26,28 @@ nodeSelector: {}
 tolerations: []
 
 # Further settings by their names in docs/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
+# Choose cluster_name ("raftkv") at the start: only a restore changes it.
 settings: {}
 
 tls:
   # With tls.crt, tls.key and ca.crt, for *.NAME-peers.NAMESPACE.svc and NAME.NAMESPACE.svc.
+  # An upgrade switches TLS on or off only while the StatefulSet is scaled to 0.
   secretName: ""
   # Clients must show a certificate of ca.crt. Probes and metrics then use port 2381.
   clientCertificates: false
 
 auth:
   # With `user` and `password` of a user with the role root. New members and the backup job log in with it. It does not
-  # enable authentication: `raftkv auth enable` does.
+  # enable authentication: `raftkv auth enable` does, and needs tls.secretName or settings.allow_insecure_peers.
   loginSecretName: ""
 
 # Needs the Prometheus operator.
 monitoring: false
 
-# Every hour. Helm never deletes the volume of the backups.
+# Every hour. Helm keeps the volume of the backups, unless the release was rolled back to a chart up to 0.3.2.
 backup:
   enabled: false
   size: 100Gi  # each backup is as large as the data, and a week has 170
-  keep: 7d
+  keep: 7d  # a number with s, m, h or d
   # Another login than that of auth.loginSecretName, in the same form.
   loginSecretName: ""

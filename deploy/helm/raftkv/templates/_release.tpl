@@ -75,6 +75,15 @@ What `kubectl scale` has set holds until replicaCount is changed; that includes 
 {{- $wanted -}}
 {{- end -}}
 
+{{/* Not empty if the release has a claim of backups without the policy "keep", as charts up to 0.3.2 made it. */}}
+{{- define "raftkv.hasUnprotectedBackups" -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-backups" (include "raftkv.name" .)) -}}
+{{- $annotations := dig "metadata" "annotations" dict $claim -}}
+{{- if and (eq (get $annotations "meta.helm.sh/release-name") .Release.Name) (ne (get $annotations "helm.sh/resource-policy") "keep") -}}
+  true
+{{- end -}}
+{{- end -}}
+
 {{/* Selectors use only `app: NAME`, because that of an installed StatefulSet cannot change. */}}
 {{- define "raftkv.labels" -}}
 app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name | quote }}

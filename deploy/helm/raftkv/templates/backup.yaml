@@ -5,9 +5,10 @@ Charts up to 0.3.2 made the claim without the policy "keep". An upgrade that lef
 the release until it has the policy, also when backups are switched off.
 */}}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-backups" $name) }}
-{{- $annotations := dig "metadata" "annotations" dict $claim }}
-{{- $isUnprotected := and (eq (get $annotations "meta.helm.sh/release-name") .Release.Name) (ne (get $annotations "helm.sh/resource-policy") "keep") }}
-{{- if or .Values.backup.enabled $isUnprotected }}
+{{- if and $claim .Values.backup.enabled }}
+  {{- include "raftkv.checkBackupSize" (list $claim .Values.backup.size) }}
+{{- end }}
+{{- if or .Values.backup.enabled (include "raftkv.hasUnprotectedBackups" .) }}
 # Saves a backup every hour and keeps a week. Old backups are deleted only after a new one was saved, so the volume needs room
 # for 170 files of the size of the data: 100Gi is enough for 600Mi. Copy them to another place, too: this volume can be lost
 # with the cluster.
@@ -55,7 +56,7 @@ spec:
           containers:
             - name: backup
               image: {{ .Values.image | quote }}
-              args: [snapshot, save, /backup, --keep, {{ .Values.backup.keep | quote }}]
+              args: [snapshot, save, /backup, --keep, {{ .Values.backup.keep | default "7d" | quote }}]
               env:
                 - {name: RAFTKV_ENDPOINTS, value: "{{ $name }}.{{ .Release.Namespace }}.svc:2379"}
 {{- range $setting, $path := pick $settings "cacert" "cert" "key" }}

@@ -25,6 +25,11 @@
   "initial_cluster" (join "," $founders)
   "join" (join "," $join) }}
 {{- $settings = merge $settings $defaults }}
+{{- include "raftkv.checkSettings" (list $settings (len $founders)) }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- include "raftkv.checkRollingUpdate" (list . $settings) }}
+  {{- include "raftkv.checkStorage" (list . $.Values.storage) }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -198,7 +203,7 @@ spec:
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
 {{- end }}
-  # This cannot change in an installed StatefulSet, so it has no labels.
+  # This cannot change in an installed StatefulSet, so it has no labels. Kubernetes gives the claims that of the selector.
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -9,6 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.server.config.config import DaemonConfig, load_config
+from raftkv_cli.commands.snapshot import keeping_time
 from tools import helm_chart
 
 PROJECT = Path(__file__).parents[4]
@@ -49,6 +50,18 @@ def test_the_settings_of_the_stateful_set(tmp_path: Path) -> None:
 
 def test_the_schema_of_the_chart_has_the_current_settings() -> None:
     assert helm_chart.SCHEMA_PATH.read_text() == helm_chart.schema_text(), "run `python tools/helm_chart.py`"
+
+
+def test_the_schema_of_the_chart_takes_the_ages_that_a_backup_takes() -> None:
+    def fits(text: str) -> bool:
+        return all(re.search(part["pattern"], text) for part in helm_chart.AGE["allOf"])
+
+    for text in ("7d", "168", "0.5h", ".5d", "1.d", "90m", "30s", "+7d", " 7 d", "1e+06", "604_800", "007d"):
+        assert fits(text) and keeping_time(text) > 0, text
+    for text in ("week", "1w", "7D", "1d12h", "7d ", "", "d", ".", "0", "0.0d", "0e1", "-1d", "inf", "1e999", "1__0"):
+        assert not fits(text), text
+        with pytest.raises(ValueError, match="duration"):
+            keeping_time(text)
 
 
 def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:
