@@ -111,7 +111,7 @@ TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
 ONLY ?=
 test-torch: $(TORCH)/.installed $(TORCHFT)/.installed network-tools ## PyTorch on a real cluster: store, torchrun, torchft
-	@$(MAKE) --jobs torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
+	@$(MAKE) torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
 
 test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
 	$(PYTHON) -m venv $(VENV)/integrations
@@ -219,12 +219,12 @@ check-others:
 	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) $(IN_MEMORY) \
 		$(addprefix tests/,paper scenarios tidy compatibility)
 
-# The two tests of eight replicas take as long as all others, and xdist would let another file wait behind them.
+# The tests of eight replicas keep two cores busy, and would starve the others. So they run after them.
 TORCH_PYTEST := PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rfEs -o faulthandler_timeout=1500 -m "$(ONLY)"
 REPLICAS := tests/pytorch/test_eight_replicas.py
 SLOW_TORCH := $(addprefix tests/pytorch/test_,sequences.py outages.py)  # they begin first, so that they end with the others
 torch-files:
-	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),-n 4 --dist loadfile) --no-loadscope-reorder \
+	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),$(PARALLEL)) --no-loadscope-reorder \
 		$(SLOW_TORCH) $(filter-out $(SLOW_TORCH) $(REPLICAS),$(sort $(wildcard tests/pytorch/test_*.py)))
 torch-replicas:
 	$(TORCH_PYTEST) -n 2 $(REPLICAS)

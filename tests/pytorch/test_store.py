@@ -14,7 +14,7 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import Start, finish, script, start_proxy
+from .conftest import Start, finish, output_of, script, start_proxy
 
 SHORT = timedelta(milliseconds=300)  # of calls that are in vain
 LONG = timedelta(seconds=60)  # of all others: a busy machine is no reason to end them
@@ -163,8 +163,9 @@ def test_a_key_that_is_deleted_between_wait_and_get_is_empty(stores, name):
 
 def test_a_program_that_just_ends(shared_cluster, start):
     """Nothing is closed, and a thread waits in the store: it ends well, and at once."""
-    said = finish(start(*script("leaving.py", shared_cluster.endpoints, "leaving")), 60)
-    assert said == "ends\n"
+    program = start(*script("leaving.py", shared_cluster.endpoints, "leaving"))
+    wait_until(lambda: output_of(program) or program.poll() is not None, "it to import torch", deadline_s=120)
+    assert finish(program, 60) == "ends\n"
 
 
 def test_groups_and_agents_that_have_ended_leave_nothing(shared_cluster, start):

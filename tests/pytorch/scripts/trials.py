@@ -12,7 +12,7 @@ import raftkv.torch
 from raftkv_jepsen.machines.waiting import wait_until
 
 endpoints, run_id = sys.argv[1:]
-url = f"raftkv://{endpoints}/{run_id}?ttl=3"
+url = f"raftkv://{endpoints}/{run_id}?ttl=10"  # short, but a busy machine must not let it expire
 
 
 def group():
@@ -55,7 +55,9 @@ assert not has_no_threads()
 del kept
 open_files()
 with raftkv.Client(endpoints) as kv:
-    wait_until(lambda: not kv.range(prefix=f"rdzv/{run_id}", count_only=True).count, "the keys to expire")
+    wait_until(
+        lambda: not kv.range(prefix=f"rdzv/{run_id}", count_only=True).count, "the keys to expire", deadline_s=60
+    )
 try:
     of_group.add("number", 1)
 except Exception as error:
