@@ -1,7 +1,6 @@
 """`raftkv snapshot restore` of files that a real etcd wrote: both then give the same answers. Damage is refused."""
 
 import json
-import shutil
 import signal
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -144,24 +143,21 @@ def assert_same_answers(real, ours):
     assert ours(LEASES, rpc.LeaseLeasesRequest()) == real(LEASES, rpc.LeaseLeasesRequest())
     for request in (rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=True) for lease_id in LEASE_IDS):
         assert ours(TIME_TO_LIVE, request) == real(TIME_TO_LIVE, request)
+    # With a key more than the story has, etcd would sort equal values in another order.
+    assert ours(DELETE, rpc.DeleteRangeRequest(key=END)) == real(DELETE, rpc.DeleteRangeRequest(key=END))
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 def test_both_give_the_same_answers_and_go_on_alike(start_etcd, target, api, tmp_path, seed):
-    etcd, story = start_etcd(), story_of(seed)
-    real, half = api(etcd), len(story) // 2
+    # The file of a stopped member is from a second etcd, because a restart makes etcd 3.5.1 forget negative lease ids.
+    etcds, story = [start_etcd() for _ in range(1 + seed % 2)], story_of(seed)
+    (real, *others), half = map(api, etcds), len(story) // 2
     for method, request in story[:half]:
-        if method is not COMPACT or seed % 3 != 2:
-            real(method, request)
-    if seed % 2:
-        file = shutil.copy(stop(etcd), tmp_path / "db")
-        etcd.start()
-        etcd.wait_ready()
-        real = api(etcd)
-    else:
-        file = save(etcd.client_endpoint, tmp_path / "etcd.db")
+        for each in (real, *others) if method is not COMPACT or seed % 3 != 2 else ():
+            each(method, request)
+    file = stop(etcds[1]) if others else save(etcds[0].client_endpoint, tmp_path / "etcd.db")
     small_commits = replace(DEFAULT_LIMITS, commit_bytes=4000)
-    restore(tmp_path / file, target["n1"].data_directory, name="n1", cluster_name="test", limits=small_commits)
+    restore(file, target["n1"].data_directory, name="n1", cluster_name="test", limits=small_commits)
     ours = api(target.start()["n1"])
     assert_same_answers(real, ours)
     for method, request in story[half:]:
