@@ -275,6 +275,12 @@ def test_an_older_snapshot_gives_out_no_revision_again(snapshot, target, api):
     assert "compacted" in ours(RANGE, rpc_range(revision=402))[1]
 
 
+def test_a_restore_that_was_killed_can_run_again(snapshot, tmp_path):
+    (tmp_path / "building.tmp" / "store").mkdir(parents=True)
+    (tmp_path / "building.tmp" / "store" / "store.lmdb").write_bytes(b"half")
+    assert restore(snapshot, tmp_path, name="n1", cluster_name=None, limits=DEFAULT_LIMITS).revision == 402
+
+
 @pytest.mark.parametrize("damage", ["bit", "checksum", "last byte", "half", "pages", "first page", "no meta"])
 def test_a_damaged_file_is_refused_and_leaves_nothing(snapshot, tmp_path, damage):
     data = snapshot.read_bytes()

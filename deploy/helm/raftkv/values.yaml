@@ -48,6 +48,6 @@ monitoring: false
 backup:
   enabled: false
   size: 100Gi  # each backup is as large as the data, and a week has 170
-  keep: 7d  # a number with s, m, h or d
+  keep: 7d  # a number with s, m, h or d. A small one without a unit keeps that many backups
   # Another login than that of auth.loginSecretName, in the same form.
   loginSecretName: ""

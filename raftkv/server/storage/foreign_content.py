@@ -21,7 +21,7 @@ DEPTH_MAX: Final = 4
 # With one of these the directory is in use, perhaps since a release that did not look at the rest.
 _OF_A_MEMBER: Final = ("member.json", "joining.json", "replacement-[0-9]*")
 # What a start that ended early, a repair or a restore leaves behind.
-_OWN: Final = (*ENTRIES, FOLDER, BUILDING_NAME, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
+_OWN: Final = (*ENTRIES, FOLDER, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
 _HARMLESS: Final = (
     # File systems, storage appliances and Kubernetes put these on new volumes.
     *(".*", "lost+found", "aquota.*", "quota.*", "System Volume Information", "$RECYCLE.BIN", "#*", "@*"),
@@ -59,6 +59,11 @@ def check_no_foreign_content(path: Path) -> None:
             f"the files of the member in {path} were deleted while it ran, and it saved its data in {rescued[-1]}; if a"
             " majority of the cluster still has its data, move this file away, "
             "otherwise restore it with `raftkv snapshot restore --replace`"
+        )
+    if path / BUILDING_NAME in entries:
+        raise ConfigError(
+            f"a restore into {path} has not finished, so the directory has no data; run `raftkv snapshot restore` "
+            f"again, or delete {path / BUILDING_NAME} to start without that data"
         )
     foreign = [entry for entry in entries if not _matches(entry, _OWN) and not _is_harmless(entry, DEPTH_MAX)]
     if etcd := next(filter(None, map(_etcd_data_in, foreign)), None):

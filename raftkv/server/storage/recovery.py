@@ -367,8 +367,8 @@ def restore(
 
 
 def _has_no_member(path: Path) -> bool:
-    """Whether the directory is empty, or has only what a volume or a start without a cluster leaves there."""
-    found = {entry.name for entry in path.iterdir()}
+    """Whether the directory is empty, or has only what a volume, a start without a cluster or a killed restore left."""
+    found = {entry.name for entry in path.iterdir()} - {BUILDING_NAME}
     return found <= ENTRIES and "member.json" not in found and not any((path / "wal").glob("*.wal"))
 
 

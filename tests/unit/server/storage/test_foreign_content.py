@@ -20,7 +20,8 @@ def fill(directory, names):
         "",
         "lost+found/#12 .snapshot/hourly/x ..data/x .keep aquota.user @eaDir/x",
         "raftkv.toml tls/ca.pem tls/n1/key.pem backups/last.rkv raftkv.log README.md empty/",
-        "LOCK wal/ store/ snapshots/ preflight.tmp damaged/found before-recovery-1/member.json building.tmp/store/x",
+        "LOCK wal/ store/ snapshots/ preflight.tmp damaged/found before-recovery-1/member.json",
+        "member.json building.tmp/store/x",  # a recovery was killed, and the old data is intact
         "member.json member/snap/db notes.doc rescued-1.rkv",  # an earlier release has started there
         "joining.json notes.doc",
         "replacement-1/member.json notes.doc",
@@ -42,6 +43,7 @@ def test_accepted(tmp_path, names):
         ("work.tmp", "it has work.tmp;"),  # a member would delete it as a leftover of its own
         ("a b c d e f g", "it has a, b, c, d, e and 2 more;"),
         ("\x1b[2J", "it has \\x1b[2J;"),
+        ("LOCK wal/ store/ building.tmp/store/x", "has not finished"),
         ("rescued-1.rkv", "rescued-1.rkv; if a majority"),
     ],
 )
