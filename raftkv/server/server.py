@@ -28,10 +28,11 @@ from raftkv.server.member.member import Member
 from raftkv.server.metrics.metrics import Metrics
 from raftkv.server.metrics.work_metrics import QueueGauges
 from raftkv.server.protocols.budgets.answers import AnswerBudget
-from raftkv.server.protocols.client_port import ClientPort, build_health_port
+from raftkv.server.protocols.client_port import HTTP2, ClientPort, Refusal, build_health_port
 from raftkv.server.protocols.http.auth import make_authorizer
 from raftkv.server.protocols.http.server import build_http_server
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
+from raftkv.server.replica.no_store import NoStore
 from raftkv.server.replica.service import LEADER
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership
@@ -183,6 +184,10 @@ class Server:
             budget=buffers.budget,
         )
         port.shortage = answer_budget.shortage
+        # As in etcd, gRPC clients cannot connect to a new member until it has the data, so they use the others or wait.
+        # Its calls would end with `no leader`, after which Go's client gives up a watch for good.
+        serve_grpc = port.factories[HTTP2]
+        port.factories[HTTP2] = lambda: Refusal(b"") if api.service.no_store is NoStore.JOINING else serve_grpc()
         return port
 
     def _is_leading(self) -> bool:

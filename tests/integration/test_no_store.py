@@ -141,6 +141,21 @@ def test_a_member_without_a_store_refuses_everything(make_cluster):
         kv.get("a/1", stale=True)
 
 
+def test_grpc_clients_cannot_connect_to_a_new_member_until_it_has_the_data(make_cluster, closed_address):
+    """Go's client never reopens a watch that was refused with `no leader`."""
+    cluster = make_cluster(size=1).start()
+    new = cluster.add_node("n2", join=cluster.endpoints)
+    new.start(environment={"RAFTKV_ADVERTISE_PEER": closed_address})  # so the leader's data does not reach it
+    wait_until(lambda: "raftkv_has_store 0.0" in new.http_get("/metrics")[1], "it to wait for data", deadline_s=60)
+    with grpc.insecure_channel(grpc_target(new.client_endpoint)) as channel:
+        status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
+        with pytest.raises(grpc.RpcError, match="failed to connect"):
+            status(b"", timeout=30)
+        new.kill()
+        new.start()
+        assert status(b"", timeout=60, wait_for_ready=True)
+
+
 def test_recover_rebuilds_a_lost_store_from_a_complete_log(cluster):
     """It finds the other members in the log, and so refuses while they run."""
     victim = cluster.followers()[0]
