@@ -107,13 +107,14 @@ def test_the_lock_is_still_held_and_the_watch_misses_nothing(project, tmp_path):
 
         holder = stack.enter_context(anna.staying("lock", "team/merge", f"--ttl={WAIT_S}"))
         held = holder.line(WAIT_S)
-        waiter = stack.enter_context(anna.staying("lock", "team/merge", f"--ttl={WAIT_S}"))
+        # The waiter and the watch know only the member that stops first. So the watch gets the last writes from the
+        # restored history, and neither meets an etcd without a quorum, whose errors make Go's client give up.
+        at_n3 = Etcdctl(etcd["n3"].client_endpoint, "--user=anna:hers")
+        waiter = stack.enter_context(at_n3.staying("lock", "team/merge", f"--ttl={WAIT_S}"))
         wait_until(lambda: anna.json("get", "team/merge/", "--prefix")["count"] == 2, "the waiter", deadline_s=WAIT_S)
         queue = anna.json("get", "team/merge/", "--prefix")["kvs"]
-        # The watch knows only the member that stops first, so it gets the last writes from the restored history.
         first_revision = anna.json("put", "team/step", "value 0")["header"]["revision"]
-        watching = Etcdctl(etcd["n3"].client_endpoint, "--user=anna:hers")
-        watch = stack.enter_context(watching.staying("watch", "team/step", f"--rev={first_revision}"))
+        watch = stack.enter_context(at_n3.staying("watch", "team/step", f"--rev={first_revision}"))
         watch.until("value 0", WAIT_S)
 
         for machine in machines:
