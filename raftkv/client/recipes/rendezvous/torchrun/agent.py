@@ -82,6 +82,8 @@ class Agent:
         self._agents_store: AsyncStore | None = None
         self._serves_workers = False
         self._is_in_trouble = False
+        self._last_note = ""
+        """What the coordinator's note said at the last report; empty if there was none."""
 
     @property
     def rank(self) -> int:
@@ -159,6 +161,7 @@ class Agent:
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
         """None: the run has ended, and this node begins another one."""
         report_at, behind, behind_since = monotonic() + FIRST_REPORT_S, "", 0.0
+        self._last_note = ""
         while True:
             self._presence.check()
             run, trouble = self._record.run, self._presence.trouble
@@ -183,9 +186,10 @@ class Agent:
             else:
                 behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
             if deadline.has_passed:
+                # The coordinator has the same timeout, so it may just have left, and its note with it.
                 raise NoRound(
                     f"{self._title}: no round has begun within join_timeout ({self.settings.join_s:g} s); "
-                    f"{await self._awaited(run)}"
+                    f"{await self._awaited(run, without_note=self._last_note)}"
                 )
             if monotonic() >= report_at:
                 report_at = monotonic() + every_s
@@ -202,9 +206,9 @@ class Agent:
                 "--rdzv-id of its own. To let this node wait as a spare, start it with --rdzv-conf=spares=1"
             )
 
-    async def _awaited(self, run: Run) -> str:
+    async def _awaited(self, run: Run, without_note: str = "") -> str:
         """Whom this node waits for."""
-        trouble = self._presence.trouble
+        trouble, self._last_note = self._presence.trouble, ""
         if trouble is None:
             try:
                 note = await self._kv.get_kv(self._record.keys.coordinator(run.generation), timeout=SHORT_REQUEST_S)
@@ -213,10 +217,11 @@ class Agent:
         if trouble is not None:
             return f"this node is out of touch with the run: {trouble.code}: {trouble.message}"
         if note is not None and note.value:
-            return printable(note.value.decode(errors="replace"))
+            self._last_note = printable(note.value.decode(errors="replace"))
+            return self._last_note
         if run.state == RUNNING:
             return f"round {run.round} has no free place; it runs on {listed(run.names)}"
-        return "the node that counts the others does not answer, and is replaced when it is lost"
+        return without_note or "the node that counts the others does not answer, and is replaced when it is lost"
 
     async def in_round(self, call: Callable[[], Awaitable[T]]) -> T:
         """The result of a call that waits for other nodes. Raises LockLost as soon as the round is over."""
