@@ -6,14 +6,17 @@ import pytest
 
 from raftkv.client.process import clock
 from raftkv.client.recipes.rendezvous.torchrun import agent
+from raftkv.client.sansio import requests
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import Fault, World, _Loop
 
 
 @pytest.fixture
-def in_virtual_time(monkeypatch):
-    """Runs `scenario(world)` without a fault. Process ids are 1."""
-    cluster = new_cluster(monkeypatch, Random(1))
+def in_virtual_time(monkeypatch, request):
+    """Runs `scenario(world)` without a fault. Process ids are 1. Its parameter is a seed, which orders the agents."""
+    chance = Random(getattr(request, "param", 1))
+    cluster = new_cluster(monkeypatch, chance)
+    monkeypatch.setattr(requests, "urandom", chance.randbytes)
     monkeypatch.setattr(clock.source, "sleep_async", asyncio.sleep)
     monkeypatch.setattr(agent, "os", SimpleNamespace(getpid=lambda: 1))
 
