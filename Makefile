@@ -12,7 +12,8 @@ PARALLEL := -n 3 --dist loadfile
 CLIENTS := -n 4 --dist worksteal
 PROCESSES := -n 6 --dist loadfile
 # These bound pauses and the time to recover, so they do not share the processors with five other clusters.
-TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py tests/jepsen/test_short_mix.py
+TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py tests/jepsen/test_short_mix.py \
+	tests/integration/test_leases.py::test_load_does_not_starve_keep_alives
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise every process of pytest would compile all tests again
 
@@ -44,7 +45,7 @@ test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, P
 
 test-processes: $(STAMP) ## the part of `test` that starts real processes; about fifteen minutes
 	@tools/install_packages.sh network promtool browser
-	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --ignore=,$(TIMED)) \
+	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --deselect=,$(TIMED)) \
 		$(addprefix tests/,integration jepsen etcd_clients monitoring browser)
 	$(PYTEST) -m "not long" $(TIMED)
 	$(PYTEST) -m integration tests/compatibility

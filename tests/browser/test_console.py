@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from celery import Celery
 from playwright.sync_api import expect
 
 import raftkv
@@ -216,11 +217,14 @@ def test_a_narrow_screen(cluster, kv, open_page):
         jobs.submit("x", resources={"gpu": 8}, tenant="speech")
         with jobs.claim(10) as claim:
             wait_until(lambda: time.time() > claim.job.history[-1]["when"] + 0.01, "the attempt to take some time")
+    with Celery(broker=f"raftkv://{cluster.endpoints}", set_as_current=False) as app:
+        app.send_task("shop.add", queue="emails")
     for address in PAGES:
         page = open_page(cluster.nodes[0], address, width=375)
         expect(page.get_by_role("table").first).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") <= 375, address
     kv.delete_prefix("counted/")
+    kv.delete_prefix("celery/")
 
 
 def test_members_that_fail(cluster, kv, open_page):
