@@ -96,7 +96,10 @@ class Backend(Chords):
         return isinstance(exc, CONNECTION_ERRORS) and not patience.must_give_up()
 
     def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **options: Any) -> None:
-        """Celery 5.6 takes the Reject of a cold shutdown (patience.py) for a failure. Raised here, it requeues."""
+        """Celery 5.6 would record the Reject of a cold shutdown (patience.py) as a failure of the task.
+
+        It is raised again here, so that the worker gives the message back, as Celery 5.7 does.
+        """
         if isinstance(exc, Reject) and patience.is_stopping():
             raise exc
         super().mark_as_failure(task_id, exc, *args, **options)

@@ -98,8 +98,10 @@ class Patience(NamedTuple):
         """Return what `attempt` returns. `what` it does, for the log.
 
         Raises its last error at a limit. In a task at a cold shutdown it raises Reject instead, so that Celery
-        records no failure, and a task with `acks_late` runs again. A soft time limit ends the wait only while the
-        task's function runs, or `before_task` begins: a task that has returned in time keeps its result and successors.
+        records no failure, and a task with `acks_late` runs again.
+
+        A soft time limit does not end the wait once the task's function has returned, so that its result and successors
+        are kept. `before_task` says that the function has not begun yet; then the limit ends the wait.
         """
         try:
             return self._repeat(what, attempt)

@@ -207,7 +207,7 @@ class Agent:
             )
 
     async def _awaited(self, run: Run, without_note: str = "") -> str:
-        """Whom this node waits for."""
+        """Whom this node waits for. `without_note` is the text for the case that the coordinator has left no note."""
         trouble, self._last_note = self._presence.trouble, ""
         if trouble is None:
             try:
