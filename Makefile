@@ -155,9 +155,6 @@ bench-jobs-scale: $(STAMP) ## jobs with 1,000 and with a million kept ones (FLAG
 blocking-client: $(STAMP) ## the blocking client, from the asyncio client
 	$(BIN)/python tools/generate_blocking.py
 
-methods: $(STAMP) ## docs/methods.md, from the docstrings of the client
-	$(BIN)/python tools/generate_methods.py
-
 etcd-stubs: $(STAMP) ## etcd's messages, from the .proto files
 	$(BIN)/python tools/generate_etcd_stubs.py
 

@@ -186,7 +186,7 @@ class Twin:
             bases = ["Blocking"]
         elif bases in ([], ["Remade"]):
             bases.append("BlockingHold")
-        parts = [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", self.raw(node.body[0])]
+        parts = [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", blocking(self.raw(node.body[0]))]
         is_base = any(node.name in each for each in self.forwarded.values())
         if (takes_client or "Remade" in bases) and not is_base:
             parts += [f"    _recipe = {node.name}"]
@@ -200,7 +200,7 @@ class Twin:
                     value = f"cast({kind}, {value})"
                 parts += [
                     f"    @property\n    def {name}(self) -> {kind}:",
-                    self.raw(following),
+                    blocking(self.raw(following)),
                     f"        return {value}",
                 ]
         for before, each in pairwise(node.body):

@@ -126,7 +126,21 @@ class AsyncRecipes(AsyncVerbs):
         return AsyncQueue(self, name, ttl=ttl, lease=lease, attempts=attempts)
 
     def counter(self, name: Bytes) -> "AsyncCounter":
-        """A number that many clients can change at the same time; see docs/recipes.md."""
+        """Open a counter: an integer that many clients can change at the same time.
+
+        Args:
+            name: The key that holds the number.
+
+        Returns:
+            The counter. Nothing is sent to the cluster until it is used.
+
+        Examples:
+            >>> visits = kv.counter("visits")
+            >>> await visits.add(2)
+            2
+            >>> await visits.value()
+            2
+        """
         from raftkv.client.recipes.counter import AsyncCounter
 
         return AsyncCounter(self, name)

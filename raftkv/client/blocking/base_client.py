@@ -118,7 +118,21 @@ class Recipes(Verbs):
         return Queue(self, name, ttl=ttl, lease=lease, attempts=attempts)
 
     def counter(self, name: Bytes) -> "Counter":
-        """A number that many clients can change at the same time; see docs/recipes.md."""
+        """Open a counter: an integer that many clients can change at the same time.
+
+        Args:
+            name: The key that holds the number.
+
+        Returns:
+            The counter. Nothing is sent to the cluster until it is used.
+
+        Examples:
+            >>> visits = kv.counter("visits")
+            >>> visits.add(2)
+            2
+            >>> visits.value()
+            2
+        """
         from raftkv.client.blocking.counter import Counter
 
         return Counter(self, name)
