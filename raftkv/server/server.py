@@ -185,7 +185,7 @@ class Server:
         )
         port.shortage = answer_budget.shortage
         # As in etcd, gRPC clients cannot connect to a new member until it has the data, so they use the others or wait.
-        # Its calls would end with `no leader`, after which Go's client gives up a watch for good.
+        # Otherwise its writes would fail: Go's client repeats a write only if it has found no connection to send it on.
         serve_grpc = port.factories[HTTP2]
         port.factories[HTTP2] = lambda: Refusal(b"") if api.service.no_store is NoStore.JOINING else serve_grpc()
         return port

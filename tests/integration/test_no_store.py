@@ -68,6 +68,11 @@ def check_etcd_protocols(node):
             with pytest.raises(grpc.RpcError) as refused:
                 next(responses)
             assert refused.value.code() == grpc.StatusCode.UNAVAILABLE, path
+        # After `no leader`, Go's client gives up a watch for good. Only a client that asks for that may get it.
+        for metadata, text in (((), "request timed out"), ((("hasleader", "true"),), "no leader")):
+            with pytest.raises(grpc.RpcError) as refused:
+                next(channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([b""]), timeout=10, metadata=metadata))
+            assert refused.value.details() == f"etcdserver: {text}"
     for path in GATEWAY:
         status, body = request(node, "POST", f"/v3{path}")
         assert (status, json.loads(body)["code"]) == (503, grpc.StatusCode.UNAVAILABLE.value[0]), path

@@ -7,7 +7,7 @@ from typing import Any, Callable, Final, Mapping, NamedTuple
 from google.protobuf.message import Message
 
 from raftkv.common.units import Revision
-from raftkv.errors import NotLeader, Overloaded, RaftKVError
+from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.member.auth.authenticator import OnCaller
 from raftkv.server.protocols.budgets.answers import AnswerBudget
@@ -116,3 +116,15 @@ def token_of(metadata: Mapping[str, str]) -> str | None:
 def requires_leader(metadata: Mapping[str, str]) -> bool:
     """Whether the client wants the call to end while the member has no leader (clientv3: `WithRequireLeader`)."""
     return metadata.get("hasleader") == "true"
+
+
+def stream_status(error: RaftKVError, metadata: Mapping[str, str]) -> Status:
+    """The status with which an error ends or refuses a stream.
+
+    Go's and Java's clients never reopen a watch that has ended with `no leader`. So only a call that requires a leader
+    gets that text, and all others get one after which these clients try again.
+    """
+    status = status_of(error)
+    if status == status_of(NotLeader()) and not requires_leader(metadata):
+        return status_of(DeadlineExceeded())
+    return status

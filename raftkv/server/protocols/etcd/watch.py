@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple, Sequence
 
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.common.varints import varint
-from raftkv.errors import Compacted, DeadlineExceeded, InvalidRequest, NotLeader, Overloaded, RaftKVError
+from raftkv.errors import Compacted, InvalidRequest, Overloaded, RaftKVError
 from raftkv.server.protocols.etcd.handlers import RpcCall
-from raftkv.server.protocols.etcd.server import EtcdServer, requires_leader
+from raftkv.server.protocols.etcd.server import EtcdServer, stream_status
 from raftkv.server.protocols.etcd.translate.watching import NO_WATCH, compacted, event, is_empty, refusal, watch_command
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.leader_wait import is_retriable
@@ -289,7 +289,7 @@ class WatchStream:
         watch = self._watches.get(tag)
         if watch is None:
             return
-        status = self._status_of(error)
+        status = stream_status(error, self._call.metadata)
         is_starting = watch.watcher is None
         if is_starting and is_retriable(error) and not self._server.api.service.is_closing:
             self._wait_for_leader(watch)
@@ -304,15 +304,6 @@ class WatchStream:
                 self._call.reply(compacted(watch.watch_id, error, self._server.header_ids()))
             else:
                 self._call.reply(self._response(watch.watch_id, canceled=True, cancel_reason=status.text))
-
-    def _status_of(self, error: RaftKVError) -> Status:
-        """Go's and Java's clients never reopen a stream that ended with `no leader`, so only those that asked for it
-        get that text.
-        """
-        status = status_of(error)
-        if status == status_of(NotLeader()) and not requires_leader(self._call.metadata):
-            return status_of(DeadlineExceeded())
-        return status
 
     def _drop(self, watch: _Watch, error: RaftKVError | None = None) -> None:
         self._watches.pop(watch.tag, None)

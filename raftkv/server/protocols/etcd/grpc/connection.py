@@ -27,7 +27,7 @@ from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveMonitor
 from raftkv.server.protocols.etcd.handlers import Reply, RpcHandler, status_of_exception
 from raftkv.server.protocols.etcd.message_items import SMALL_BYTES, check_items, message_bytes_max
 from raftkv.server.protocols.etcd.rpc_stats import MethodCounts
-from raftkv.server.protocols.etcd.server import Procedure, requires_leader
+from raftkv.server.protocols.etcd.server import Procedure, requires_leader, stream_status
 from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_parts
 from raftkv.server.protocols.etcd.translate.methods import Method
@@ -558,7 +558,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             return
         if isinstance(found, RaftKVError):
             self._release_buffers(call)
-            self._refuse(stream, call.counts.handled, status_of(found))
+            status = status_of(found)
+            if type(call) is PendingAuthCall and call.routed.is_stream:
+                status = stream_status(found, call.routed.head.metadata)
+            self._refuse(stream, call.counts.handled, status)
         elif type(call) is CommandCall:
             caller = call.caller = self._with_address(found)
             if call.request is not None:
