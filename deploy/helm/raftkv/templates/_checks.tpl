@@ -19,12 +19,19 @@
 {{- end -}}
 {{- end -}}
 
-{{/* The settings must fit the pod's volume and ports. Takes the settings and the number of members. */}}
+{{/* The settings must fit each other, and the pod's volume and ports. Takes the settings and the number of members. */}}
 {{- define "raftkv.checkSettings" -}}
 {{- $settings := index . 0 -}}
 {{- $isAlone := eq (index . 1) 1 -}}
 {{- if not (include "raftkv.dataDir" $settings) -}}
   {{- fail (printf "settings.data_dir is %q, which is not on the member's volume: remove it, or name a directory in /var/lib/raftkv" $settings.data_dir) -}}
+{{- end -}}
+{{- $heartbeat := $settings.heartbeat_ms | default 100 | int64 -}}
+{{- $timeout := $settings.election_timeout_ms | default 1000 | int64 -}}
+{{- if or (lt $heartbeat 25) (gt $heartbeat 60000) -}}
+  {{- fail (printf "settings.heartbeat_ms is %d, and the members would not start: set it from 25 to 60000" $heartbeat) -}}
+{{- else if lt $timeout (mul 3 $heartbeat) -}}
+  {{- fail (printf "settings.election_timeout_ms is %d, less than 3 heartbeats of %d ms, and the members would not start: set it to at least %d" $timeout $heartbeat (mul 3 $heartbeat)) -}}
 {{- end -}}
 {{- range $setting, $port := dict "listen" 2379 "listen_peer" 2380 -}}
   {{- with get $settings $setting -}}
