@@ -1,20 +1,20 @@
-"""The commands of docs/deployment.md and other pages, as they stand there."""
+"""The commands of the pages for operators, as they stand there."""
 
 import re
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
+RUNBOOKS = "deployment kubernetes operations repairs"
 
 
-def section(heading: str, page: str = "deployment") -> str:
-    """The text below a heading, up to the next one. In a block, a line with one # is a comment."""
-    (text,) = re.findall(
-        rf"^#+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", (DOCS / f"{page}.md").read_text(), re.DOTALL | re.MULTILINE
-    )
+def section(heading: str, page: str = RUNBOOKS) -> str:
+    """The text below a heading of one of these pages, up to the next one. In a block, a line with # is a comment."""
+    pattern = re.compile(rf"^#+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", re.DOTALL | re.MULTILINE)
+    (text,) = (found for name in page.split() for found in pattern.findall((DOCS / f"{name}.md").read_text()))
     return str(text)
 
 
-def block(heading: str, after: str = "", page: str = "deployment") -> str:
+def block(heading: str, after: str = "", page: str = RUNBOOKS) -> str:
     """The first commands or settings of a section, or the first ones behind the words `after`."""
     text = section(heading, page)
     found = re.search(r"^```\w+\n(.*?)^```|((?:^    [^\n]*\n)+)", text[text.index(after) :], re.MULTILINE | re.DOTALL)

@@ -103,7 +103,7 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
 
 def in_pod(command: str) -> str:
     """`raftkv ...` in a pod, as the page says."""
-    assert "`kubectl exec raftkv-0 -- raftkv ...`" in section("Routine")
+    assert "`kubectl exec raftkv-0 -- raftkv ...`" in section("Routine operations")
     return f"kubectl exec raftkv-0 -- {command}"
 
 

@@ -1,4 +1,4 @@
-"""The runbooks for compose, word for word from docs/deployment.md. In the order of this file, on one cluster."""
+"""The runbooks for compose, word for word from the manual. In the order of this file, on one cluster."""
 
 import re
 import subprocess
@@ -54,7 +54,7 @@ def wait_done(cluster: ComposeCluster, command: str) -> None:
 
 def in_container(command: str) -> str:
     """`raftkv ...` in the member's container, as the page says."""
-    assert "`docker compose exec n1 raftkv ...`" in section("Routine")
+    assert "`docker compose exec n1 raftkv ...`" in section("Routine operations")
     return f"docker compose exec n1 {command}"
 
 

@@ -1,4 +1,4 @@
-"""The runbooks in which a member joins, in a cluster with users, with the logins that docs/deployment.md names."""
+"""The runbooks in which a member joins, in a cluster with users, with the logins that docs/repairs.md names."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""The runbooks of docs/deployment.md as local processes, with the settings of docker-compose.yml and of the
+"""The runbooks of the manual as local processes, with the settings of docker-compose.yml and of the
 StatefulSet.
 
 One configuration serves every start: founding, restart, an emptied disk, growth, a restored backup.

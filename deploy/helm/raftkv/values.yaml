@@ -1,4 +1,4 @@
-# docs/deployment.md explains these values. values.schema.json refuses all others.
+# docs/kubernetes.md explains these values. values.schema.json refuses all others.
 
 # An image that you have built from the Dockerfile.
 image: raftkv:local

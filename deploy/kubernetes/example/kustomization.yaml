@@ -7,7 +7,7 @@ resources: [namespace.yaml, ../base]
 components: [../monitoring, ../backup]
 images:
   - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.3.4"}
-# Lower it only after `raftkv member remove` (docs/deployment.md).
+# Lower it only after `raftkv member remove` (docs/operations.md).
 replicas:
   - {name: raftkv, count: 3}
 patches:

@@ -255,7 +255,7 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
             if has_majority
             else "copy each saved backup to a safe place. "
             "If no majority has its data directory any more: restore the backup"
-            " with the highest revision (docs/deployment.md, Restore a backup)"
+            " with the highest revision (docs/repairs.md, Restore a backup)"
         )
     else:
         return None

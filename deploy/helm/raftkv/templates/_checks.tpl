@@ -74,7 +74,7 @@
   {{- $old := include "raftkv.installedSettings" $installed | fromJson -}}
   {{- $stop := printf "stop all members with `kubectl scale statefulset %s --replicas=0`" $installed.metadata.name -}}
   {{- if and $old.cluster_name (ne $old.cluster_name $new.cluster_name) -}}
-    {{- fail (printf "settings.cluster_name is %q, but the members' data belongs to the cluster %q, and they would not start: set settings.cluster_name=%s. To rename the cluster, save a backup, %s, upgrade, and restore the backup under the new name (docs/deployment.md)" $new.cluster_name $old.cluster_name $old.cluster_name $stop) -}}
+    {{- fail (printf "settings.cluster_name is %q, but the members' data belongs to the cluster %q, and they would not start: set settings.cluster_name=%s. To rename the cluster, save a backup, %s, upgrade, and restore the backup under the new name (docs/repairs.md)" $new.cluster_name $old.cluster_name $old.cluster_name $stop) -}}
   {{- end -}}
   {{- range list "cert_file" "peer_cert_file" -}}
     {{- if ne (empty (get $old .)) (empty (get $new .)) -}}
@@ -97,9 +97,9 @@
 {{- $class := $old.storageClassName | default "" -}}
 {{- $delete := printf "run `kubectl delete statefulset %s --cascade=orphan`, which leaves the pods running, and upgrade" $name -}}
 {{- if ne (include "raftkv.bytes" $size) (include "raftkv.bytes" $new.size) -}}
-  {{- fail (printf "storage.size is %v, but the StatefulSet has %s, which Kubernetes cannot change: set storage.size=%s. To grow the volumes, grow each claim, %s (docs/deployment.md, \"Grow the volumes\")" $new.size $size $size $delete) -}}
+  {{- fail (printf "storage.size is %v, but the StatefulSet has %s, which Kubernetes cannot change: set storage.size=%s. To grow the volumes, grow each claim, %s (docs/kubernetes.md, \"Grow the volumes\")" $new.size $size $size $delete) -}}
 {{- else if ne $class ($new.className | default "") -}}
-  {{- fail (printf "storage.className is %q, but the StatefulSet has %q, which Kubernetes cannot change: set storage.className=%q. To give new claims another class, %s (docs/deployment.md, \"Grow the volumes\")" ($new.className | default "") $class $class $delete) -}}
+  {{- fail (printf "storage.className is %q, but the StatefulSet has %q, which Kubernetes cannot change: set storage.className=%q. To give new claims another class, %s (docs/kubernetes.md, \"Grow the volumes\")" ($new.className | default "") $class $class $delete) -}}
 {{- end -}}
 {{- end -}}
 
