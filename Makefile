@@ -36,11 +36,11 @@ check: $(STAMP) ## layers, types, style, unit tests, and what releases offered; 
 	$(BIN)/lint-imports
 	@$(MAKE) --jobs --output-sync check-clients check-types check-members check-others
 
-test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build
+test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
 	@$(MAKE) --jobs newest check
 	@$(MAKE) test-newest
 	$(PYTEST) $(PARALLEL) -m "not long" tests/sim tests/properties tests/differential
-	@$(MAKE) --jobs=2 test-processes compiled
+	@$(MAKE) --jobs=2 test-processes compiled docs
 	@$(MAKE) check-compiled
 
 test-processes: $(STAMP) ## the part of `test` that starts real processes; about fifteen minutes
@@ -58,6 +58,10 @@ test-newest: newest ## the part of `test` on Python 3.14: the client and the mai
 	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
 	elif test -x $(BIN)/$(notdir $(NEWEST)); then echo "$(NEWEST) runs all other tests, too"; \
 	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi
+
+docs: $(STAMP) ## the manual as a site with search, in build/site; any warning is an error
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
 coverage: $(STAMP) ## which lines the tests without real processes reach, also as pages in build/coverage
 	$(PYTEST) $(PARALLEL) -m "not integration and not long" --cov --cov-report=term --cov-report=html \

@@ -1,19 +1,16 @@
 """The snippets of docs/client.md do what they say: each is run as it stands there, but those for watches and forks."""
 
-import ast
 import re
 from contextlib import suppress
-from pathlib import Path
-from typing import Any
 
 import pytest
 
 import raftkv
+from tests.snippets import run, snippets
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "client.md"
-SNIPPETS = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+SNIPPETS = snippets("docs/client.md")
 
 
 class WorkIsDone(Exception):
@@ -27,15 +24,11 @@ def work_a_little() -> None:
 @pytest.mark.parametrize("code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiproc", code)])
 async def test_snippet(healthy, code, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    compiled = compile(code, str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     with raftkv.Client() as kv:
         for state in ("queued", "running"):
             kv.put("job/1", state)
-            names: dict[str, Any] = {"raftkv": raftkv, "kv": kv, "work_a_little": work_a_little}
             with suppress(WorkIsDone):
-                running = eval(compiled, names)
-                if running is not None:
-                    await running
+                await run(code, {"raftkv": raftkv, "kv": kv, "work_a_little": work_a_little})
 
 
 async def test_text_comes_out_as_it_went_in(healthy):

@@ -182,7 +182,7 @@ def test_the_name_is_that_of_the_file(tmp_path, monkeypatch):
 def test_the_documented_example(path, monkeypatch):
     monkeypatch.setattr(filelock, "FileLock", filelock.FileLock)
     folder = os.path.dirname(path)
-    (example,) = re.findall(r"```python\n(# pip install 'raftkv\[filelock\]'.*?)```", PAGE.read_text(), re.DOTALL)
+    (example,) = re.findall(r"```python\n(# pip install '\.\[filelock\]'.*?)```", PAGE.read_text(), re.DOTALL)
     assert example.count("\n") <= 20
     exec(example.replace("/shared", folder), {})
     assert filelock.FileLock is raftkv.FileLock

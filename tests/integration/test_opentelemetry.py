@@ -76,7 +76,7 @@ async def test_waiting_has_a_span(healthy, tracing):
 
 
 def test_the_documented_example(healthy):
-    (example,) = re.findall(r"```python\n(# pip install 'raftkv\[opentelemetry\]'.*?)```", PAGE.read_text(), re.DOTALL)
+    (example,) = re.findall(r"```python\n(# pip install '\.\[opentelemetry\]'.*?)```", PAGE.read_text(), re.DOTALL)
     assert example.count("\n") <= 20
     environment = {**os.environ, "RAFTKV_ENDPOINTS": healthy.endpoints}
     ran = subprocess.run(

@@ -22,9 +22,9 @@ def wait_until(condition, what, seen=None):
     return waiting.wait_until(condition, what, deadline_s=DEADLINE_S, seen=seen, interval_s=0.5)
 
 
-def example(containing):
+def example(containing, page=PAGE):
     """The one of the page with this text."""
-    (found,) = (code for code in re.findall(r"```\w+\n(.*?)```", PAGE.read_text(), re.DOTALL) if containing in code)
+    (found,) = (code for code in re.findall(r"```\w+\n(.*?)```", page.read_text(), re.DOTALL) if containing in code)
     assert found.count("\n") <= 20
     return found
 
@@ -121,7 +121,7 @@ class Airflow(Program):
         dags = self.directory / "dags"
         dags.mkdir()
         shutil.copy(HERE / "scripts" / "airflow_dags.py", dags)
-        (dags / "nightly.py").write_text(example("raftkv[airflow]"))
+        (dags / "nightly.py").write_text(example("'.[airflow]'"))
         self.run("airflow", "db", "migrate")
         server = self.start("airflow", "api-server", "--host", "127.0.0.1", "--port", port)
         processor = self.start("airflow", "dag-processor")

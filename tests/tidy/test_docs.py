@@ -17,15 +17,15 @@ OUTCOME_IN_THE_ERROR = {"no_quorum", "deadline_exceeded", "client_closed"}
 
 
 def verb_sections(project: Path) -> dict[str, str]:
-    """docs/cli.md by `## verb` heading."""
-    parts = re.split(r"^## `(\S+)`$", (project / "docs" / "cli.md").read_text(), flags=re.MULTILINE)
+    """docs/cli.md by `### verb` heading."""
+    parts = re.split(r"^### `(\S+)`$", (project / "docs" / "cli.md").read_text(), flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
 @pytest.mark.parametrize("name", VERBS)
 def test_every_verb_is_documented_with_its_options(project: Path, name: str) -> None:
     section = verb_sections(project).get(name)
-    assert section, f"docs/cli.md needs a section ## `{name}`"
+    assert section, f"docs/cli.md needs a section ### `{name}`"
     if load_verb(name).parses_itself:
         return
     text = " ".join(section.split())

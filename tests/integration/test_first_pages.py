@@ -1,0 +1,30 @@
+"""The README and the quick start, as a new user follows them: commands and snippets print what the pages show."""
+
+import re
+import shlex
+
+import pytest
+
+from raftkv_jepsen.machines.process import run_raftkv
+from tests.snippets import PROJECT, run, snippets
+
+pytestmark = pytest.mark.integration
+
+PAGES = ["README.md", "docs/quick-start.md"]
+
+
+@pytest.mark.parametrize("page", PAGES)
+async def test_the_snippet(healthy, monkeypatch, page):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    (code,) = snippets(page)
+    await run(code.replace("127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383", healthy.endpoints), {})
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_the_commands(healthy, page):
+    (session,) = re.findall(r"```console\n(.*?)```", (PROJECT / page).read_text(), re.DOTALL)
+    steps = re.findall(r"^\$ raftkv (.*)\n([^$]*)", session, re.MULTILINE)
+    assert len(steps) >= 2
+    for command, shown in steps:
+        done = run_raftkv(*shlex.split(command), environment={"RAFTKV_ENDPOINTS": healthy.endpoints})
+        assert (done.returncode, done.stdout.decode()) == (0, shown), done.stderr
