@@ -1,9 +1,10 @@
-"""The requests of one call of `work` with several slots: one transaction reports the jobs that have succeeded, claims
-jobs for all free slots, and reads the next ones (read_ahead.py).
+"""Batches the requests of a call of `work` that has several slots.
 
-One such request is under way at a time. Nothing waits for a batch to fill: what has come up during one request is the
-next one. Each job has its own conditions in it. Whatever a batch has not done, because a job has changed or the cluster
-has refused the request, is done for each job alone by claiming.py and reporting.py, which handle every special case.
+One transaction reports the jobs that have succeeded, claims jobs for all free slots, and reads the next jobs
+(read_ahead.py). Only one such request is in flight at a time. Nothing waits for a batch to fill: the work that
+accumulates during one request forms the next batch. Each job has its own conditions within the transaction. If a job
+has changed or the cluster refuses the request, claiming.py and reporting.py repeat the work job by job. They handle all
+special cases.
 """
 
 import threading
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     import asyncio
 
 BATCH_SLOTS_MAX: Final = 32
-"""So many reports, claims and reads of documents fit into the 128 operations of one transaction together."""
+"""The largest batch whose reports, claims and document reads fit into the 128 operations of one transaction."""
 
 
 class StartedJob(NamedTuple):
@@ -34,7 +35,7 @@ class StartedJob(NamedTuple):
 
     attempt: Attempt
     rank: int
-    """The number of this worker among the job's workers, from 0."""
+    """The index of this worker among the job's workers, counted from 0."""
     lease: LeaseHandle
 
 
@@ -45,27 +46,34 @@ class Slots(Protocol):
 
     @property
     def free(self) -> int:
-        """Negative while a job that has ended and its successor both count."""
+        """The number of free slots. It is negative while a job that has ended and its successor are both counted."""
 
     @property
     def is_idle(self) -> bool:
         """Whether no job runs."""
 
     def reserve(self, wanted: int, lent: int) -> int:
-        """Reserve up to `wanted` slots: free ones, and `lent` ones that are about to be. Returns how many."""
+        """Reserve up to `wanted` slots, and return how many were reserved.
+
+        Besides the free slots, `lent` more may be used. The caller has reserved those already, or their jobs are about
+        to end.
+        """
 
     def release(self, count: int) -> None:
-        """End the reservation of so many slots."""
+        """Release the reservation of `count` slots."""
 
     def run(self, started: StartedJob) -> bool:
-        """Start the handler in a reserved slot. False if the call has stopped: then the caller gives the job back."""
+        """Start the handler in a reserved slot.
+
+        Returns False if the call has stopped. The caller must then give the job back.
+        """
 
     def on_next_job(self, *, starts_in_batch: bool, is_shared: bool) -> None:
-        """The kind of job that the queue has now. `is_shared`: it is for several workers."""
+        """Tell the slots what kind of job is next in the queue. `is_shared` means that it needs several workers."""
 
 
 class Claims(Protocol):
-    """What a batch needs of JobClaimer."""
+    """The part of JobClaimer that a batch uses."""
 
     is_not_drained: Compare
 
@@ -78,20 +86,20 @@ class Claims(Protocol):
 
 @dataclass(eq=False, slots=True)
 class _Part:
-    """What one task or thread wants of the next batch, and what has come of it."""
+    """What one task or thread contributes to the next batch, and the outcome for that task or thread."""
 
     end: Change | None
-    """The report. None: it only asks for jobs."""
+    """The change that reports the end of a job. None if the caller only asks for new jobs."""
     lends_slot: bool
     is_done: bool = False
     written: Job | None = None
     has_claimed: bool = False
-    """Whether its batch has started a job."""
+    """Whether the batch that included this part has started a job."""
     error: RaftKVError | None = None
 
 
 class Batcher:
-    """The batches of one call of `work`."""
+    """Collects and sends the batches of one call of `work`."""
 
     def __init__(self, table: JobTable, claims: Claims, slots: Slots, is_stopped: Callable[[], bool]) -> None:
         self._table = table
@@ -105,7 +113,7 @@ class Batcher:
         self._turn = threading.Condition()
         self._is_sending = False
         self.task: asyncio.Task[None] | None = None
-        """With asyncio, the task of the latest request. The cancellation of one waiter does not end it."""
+        """With asyncio, the task that sends the latest batch. Cancelling one of the waiters does not cancel it."""
         self._sent: asyncio.Event | None = None
 
     def read_ahead(self, lease: LeaseHandle, queued: Sequence[KeyValue], revision: Revision) -> None:
@@ -114,23 +122,30 @@ class Batcher:
             self._ahead = ReadAhead(self._table, lease, self._partition, queued, revision)
 
     def forget(self) -> None:
-        """Claim nothing more until the queue was read again."""
+        """Discard the jobs that were read ahead. Batches claim nothing until the queue has been read again."""
         self._ahead = None
 
     async def claim(self) -> bool:
-        """Start jobs in the caller's reserved slot and in all free ones. False if the queue has to be read."""
+        """Start jobs in the caller's reserved slot and in all free slots.
+
+        Returns False if the caller has to read the queue first.
+        """
         while self._ahead is not None:
-            # Without a free slot the batch has claimed nothing, and the caller has to wait for the end of a job.
+            # If no slot was free, the batch has claimed nothing, and the caller has to wait for a job to end.
             if (await self._join(_Part(None, lends_slot=True))).has_claimed or self._slots.free < 0:
                 return True
         return False
 
     async def report(self, end: Change, *, frees_slot: bool) -> Job | None:
-        """The job after this change; None if it was not made. With `frees_slot`, the next job is claimed with it."""
+        """Write the end of a job in the next batch.
+
+        Returns the changed job, or None if the change was not made. With `frees_slot`, the same batch claims the next
+        job for the slot.
+        """
         return (await self._join(_Part(end, frees_slot))).written
 
     async def _join(self, part: _Part) -> _Part:
-        """Wait until a batch has included it. Raises the error of a batch that may succeed when it is repeated."""
+        """Wait until a batch has included `part`. Raises the batch's error if a repetition may succeed."""
         with self._turn:
             self._waiting.append(part)
         try:
@@ -146,7 +161,8 @@ class Batcher:
         return part
 
     async def _send_in_task(self) -> None:
-        # The task begins in the next turn of the loop, so it includes all handlers that end in this one.
+        # The task starts in the next iteration of the event loop, so it includes all handlers that end in this
+        # iteration.
         if self.task is None or self.task.done():
             self.task = started = start(self._table.kv, self._send(), "raftkv-batch")
             self._sent = _event_at_end(started)
@@ -157,7 +173,7 @@ class Batcher:
             task.result()
 
     async def _send_in_thread(self, part: _Part) -> None:
-        """One of the waiting threads sends the batch for all."""
+        """Wait for the batch in flight. If it did not include `part`, send the next batch for all waiting threads."""
         with self._turn:
             self._turn.wait_for(lambda: part.is_done or not self._is_sending)
             if part.is_done:
@@ -171,6 +187,7 @@ class Batcher:
                 self._turn.notify_all()
 
     async def _send(self) -> None:
+        """Send the waiting parts as one batch, and mark each part as done, with its result or its error."""
         with self._turn:
             parts, self._waiting = self._waiting[: self._size], self._waiting[self._size :]
         try:
@@ -178,7 +195,8 @@ class Batcher:
                 pass
         except RaftKVError as error:
             self.forget()
-            # A refusal may concern only one job, and a full cluster still accepts reports. So each tries alone.
+            # A refusal may concern only one job, and a full cluster still accepts reports. After such errors the parts
+            # get no error, so that each caller tries again with a request of its own.
             if error.may_have_happened or (is_temporary(error) and not isinstance(error, NoSpace)):
                 for part in parts:
                     part.error = error
@@ -193,7 +211,11 @@ class Batcher:
                 part.is_done = True
 
     async def _exchange(self, parts: Sequence[_Part]) -> bool:
-        """One transaction. False if it has done nothing, because of a pause, a drain or a more urgent job."""
+        """Send one transaction.
+
+        Returns False if it changed nothing, because the queue is paused, the machine is drained, or a more urgent job
+        was queued.
+        """
         reporting = [part for part in parts if part.end is not None]
         ends = [part.end for part in parts if part.end is not None]
         if self._ahead is not None and (self._ahead.has_ended or self._is_stopped()):
@@ -206,9 +228,14 @@ class Batcher:
 
         reserved = self._slots.reserve(min(ahead.ready, self._size), lent=sum(part.lends_slot for part in parts))
         unused: dict[bytes, tuple[str, Revision]] = {}
-        """The claims that may exist and have no handler, with the revision for which a write may still arrive."""
+        """The claims that may exist but have no handler, by key.
+
+        Each value has the job's id, and the revision of the job on which an unanswered write may still make the claim
+        (0: none).
+        """
         try:
-            # The worker may have claimed and done one of them alone since it was read.
+            # Since these jobs were read, the worker may have claimed one outside a batch, and may report it in this
+            # one.
             ending = {end.new.id for end in ends}
             jobs = [job for job in ahead.take(reserved) if job.id not in ending]
             claims = [self._claims.claim_of(job, ahead.lease) for job in jobs]
@@ -229,7 +256,7 @@ class Batcher:
                 self.forget()
                 return False
             _hand_out(reporting, written)
-            if ahead.lease.valid_for > 0:  # it may have expired before the answer arrived
+            if ahead.lease.valid_for > 0:  # the lease may have expired before the answer arrived
                 for key, job in begun.items():
                     if self._slots.run(self._claims.started_alone(job, key, ahead.lease)):
                         del unused[key]
@@ -254,11 +281,14 @@ class Batcher:
     async def _withdraw(self, unused: dict[bytes, tuple[str, Revision]], ended_at: float) -> None:
         for key, (job_id, pending_at) in list(unused.items()):
             await self._claims.withdraw(job_id, key, pending_at, ended_at)
-            del unused[key]  # a repetition goes on with the next one
+            del unused[key]  # so that a retry continues with the next claim
 
 
 def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
-    """For many waiters, one event costs less than `asyncio.wait` in each."""
+    """Return an event that is set when the task ends.
+
+    With many waiters, one shared event is cheaper than an `asyncio.wait` in each waiter.
+    """
     import asyncio
 
     event = asyncio.Event()
@@ -267,5 +297,5 @@ def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
 
 
 def _hand_out(reporting: Sequence[_Part], written: Written) -> None:
-    for part, job in zip(reporting, written.jobs, strict=False):  # the claims follow
+    for part, job in zip(reporting, written.jobs, strict=False):  # the remaining results belong to the claims
         part.written = job

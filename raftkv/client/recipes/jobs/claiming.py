@@ -1,14 +1,13 @@
-"""How a worker claims its next job. choice.py chooses the job, and idle_workers.py decides who wakes up for it.
+"""How a worker claims its next job. choice.py chooses the job, and idle_workers.py decides which worker wakes up.
 
-This file claims one job at a time. When a call of `work` with several slots finds plain jobs at the head of the queue,
-it leaves them to batching.py, which claims for all free slots at once.
+This file claims one job at a time. A call of `work` with several slots leaves plain jobs to batching.py instead.
 
-A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
-them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait
-for each other, a job that can never start delays nobody, and one that can is not overtaken for ever.
+A job for several workers starts when the last of them has claimed it. Workers join such a job only if enough workers
+exist, and leave it if too few are idle for the jobs ahead of it. So two partly claimed jobs do not deadlock, a job that
+can never start delays no other job, and a job that can start does not starve.
 
-A job is skipped while a worker of its last attempt is still at work, as after a time limit: that worker has been told,
-and either confirms the end of its work or loses its lease.
+A job is skipped while a worker of its previous attempt is still working on it, for example after a time limit. That
+worker has been notified, and either confirms that its work has ended or loses its lease.
 """
 
 import os
@@ -41,17 +40,23 @@ from raftkv.common.units import Revision
 from raftkv.errors import Compacted, NoSpace, NotAcquired, RequestTooLarge, ValueTooLarge
 
 RACES_MAX: Final = 20
-"""A claim with a timeout of 0 gives up after so many failed tries."""
+"""A claim with a timeout of 0 gives up after this many lost races."""
 RACES_BEFORE_CHECK: Final = 5
-"""After so many failed tries, the worker checks whether the first entry of the queue still stands for a queued job."""
+"""After this many lost races, the worker checks whether the first entry of the queue still belongs to a queued job."""
 COMPARED_MAX: Final = 100
-"""A transaction has a limited number of comparisons. Each further worker also writes the compared document."""
+"""The most claims that one transaction compares, because its comparisons are limited.
+
+The job's document is compared too, and every worker that joins writes that document.
+"""
 ASIDE_POLL_S: Final = 5.0
-"""How often a worker whose machine is set aside checks whether that is still so."""
+"""How often a worker whose machine is set aside checks whether the machine may claim jobs again."""
 DRAINED_POLL_S: Final = 2.0
 """How often a worker whose machine is drained checks whether it was stopped."""
 PATIENCE_S: Final = 5.0
-"""How long a worker waits for others although there seem to be too few: those between two jobs may not be counted."""
+"""How long a worker that has joined a job keeps waiting although there seem to be too few workers.
+
+Workers that are between two jobs may be missing from the count.
+"""
 
 
 @dataclass
@@ -61,15 +66,18 @@ class Held:
     lease: LeaseHandle
     is_in_block: bool = False
     batcher: Batcher | None = None
-    """That of the call of `work` which has claimed it."""
+    """The batcher of the call of `work` that made the claim, if that call has one."""
     has_returned: bool = False
-    """Whether its handler has returned, so that its slot is free for the next job."""
+    """Whether the job's handler has returned, so that its slot is free for the next job."""
     ended_at: float | None = None
-    """When its work has ended, in seconds since 1970, if other requests come before the report."""
+    """When the work ended, in seconds since 1970. It is set only if other requests are made before the report."""
 
 
 class Joined(NamedTuple):
-    """The state of a claim of a job for several workers. The claim is lost if it has neither job."""
+    """The state of a claim on a job for several workers.
+
+    If `waiting` and `started` are both None, the claim is lost.
+    """
 
     waiting: Job | None = None
     """The job, if it still waits for other workers."""
@@ -94,15 +102,21 @@ class JobClaimer:
         self._upkeep = upkeep
         self._worker_name = worker_name
         self._default_names: dict[int, str] = {}
-        """By process id. Each claim needs the name three times, and that of the host costs a system call."""
+        """The default name by process id.
+
+        It is cached because each claim needs it three times, and the host name costs a system call.
+        """
         self._drained_key = table.drained_key(job_model.machine_of(self.worker))
         self.is_not_drained = missing(self._drained_key)
-        """A condition of every claim."""
+        """The condition that this machine is not drained. Every claim includes it."""
         self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker), self._drained_key)
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
         self.held: dict[tuple[str, Revision], Held] = {}
-        """By the id of the job and the token. The claims of one batch share their token."""
+        """The claims that are not reported yet, by job id and token.
+
+        The token alone would not be unique, because the claims of one batch share it.
+        """
 
     @property
     def worker(self) -> str:
@@ -115,9 +129,10 @@ class JobClaimer:
         return self._default_names[process_id]
 
     async def claim(self, idle: IdleWorker) -> StartedJob | None:
-        """Claim the next job and wait until it starts. None, only for `work`: a batch has started jobs in its slots.
+        """Claim the next job and wait until it starts.
 
-        Raises NotAcquired at the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
+        Returns None only within `work`, if a batch has started jobs in the slots of that call. Raises NotAcquired at
+        the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
         """
         lease, deadline = idle.lease, idle.deadline
         skipped, races, woken_at = SkippedJobs(), 0, 0
@@ -132,7 +147,7 @@ class JobClaimer:
             if call is not None and call.batcher is not None and not idle.is_coordinator and await call.batcher.claim():
                 return None
 
-            # The end of the previous job has often read the next one, which saves a read of the queue.
+            # The request that ended the previous job has often read the next job, which saves a read of the queue.
             if (started := await self._claim_read_ahead(lease)) is not None:
                 return started
 
@@ -147,7 +162,8 @@ class JobClaimer:
                 skipped.clear()
                 continue
 
-            # A machine on which job after job fails claims only what no other machine can do, for a while.
+            # A machine on which many jobs have failed is set aside: for a while it claims only jobs that no other
+            # machine can run.
             if view.failures >= FAILURES_MAX and await self._leave_if_set_aside(idle, view, skipped):
                 continue
 
@@ -157,13 +173,13 @@ class JobClaimer:
                 await idle.wake_others(1, await self._workers.able([Wanted(view.job.resources, view.job.failed_on)]))
                 continue
 
-            # A job waits until the worker of its last attempt has ended its work.
+            # A job does not start until the worker of its previous attempt has stopped working on it.
             if view.job is not None and view.job.has_run and await self.is_still_worked_on(view.job):
                 skipped.add_one(self.choice.entry_of(view.job))
                 continue
 
-            # The upkeep can queue jobs, which outdates the view. A caller that will not wait for the next regular
-            # upkeep gets one now, before it is told that there is no job.
+            # The upkeep can queue jobs, which makes the view stale. A caller with a timeout of 0 cannot wait for the
+            # next regular upkeep, so the upkeep runs now, before the caller is told that there is no job.
             is_due = self._upkeep.is_due(view.last_upkeep, self.choice.upkeep_s, bool(queued))
             if (is_due or (deadline.timeout_s == 0 and not queued)) and await self._upkeep.run(view.last_upkeep):
                 continue
@@ -175,14 +191,15 @@ class JobClaimer:
             if queued and not is_delegated:
                 if (started := await self._try_claim(view, idle, skipped)) is not None:
                     return started
-                # Usually another worker was faster. But an entry whose job is damaged would fail without end.
+                # Usually another worker was faster. But the claim of a damaged job would fail forever, so check for
+                # that.
                 races += 1
                 if races % RACES_BEFORE_CHECK == 0:
                     await self.choice.skip_if_stale(queued[0], skipped)
-                    # A new job can have the id of a removed one whose worker is still at work.
+                    # A new job can reuse the id of a removed job whose worker is still working on it.
                     if view.job is not None and await self.is_still_worked_on(view.job):
                         skipped.add_one(self.choice.entry_of(view.job))
-                # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
+                # A timeout of 0 has always passed, but one lost race does not prove that no job is available.
                 if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
                     raise NotAcquired("no job could start in time")
                 continue
@@ -193,13 +210,17 @@ class JobClaimer:
             # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
             needs_upkeep = bool(queued or skipped) or self._upkeep.is_needed
             woken_at = await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
-            skipped.clear()  # the workers that a skipped job lacked may have come meanwhile
+            skipped.clear()  # enough workers for a skipped job may have arrived meanwhile
 
     async def _claim_in_batch(self, call: WorkCall, view: QueueView, lease: LeaseHandle, is_delegated: bool) -> bool:
-        """Claim for all free slots of a call of `work`, if the queued jobs allow it. False if none has started."""
+        """Claim jobs for all free slots of a call of `work`, if the queued jobs allow it.
+
+        Returns False if no job has started.
+        """
         if call.batcher is None or call.slots is None:
             return False
-        # The members compare each queued job of a higher priority for each batch, but not for a single claim.
+        # The condition of a batch makes the members check every queued job of a higher priority. A single claim has no
+        # such condition, so it is used if there may be many such jobs (`is_outranked`).
         is_plain = view.job is not None and starts_in_batch(view.job) and not view.is_outranked
         is_shared = any(job_model.workers_of(entry) > 1 for entry in view.queued)
         if view.job is not None or is_shared:
@@ -211,41 +232,45 @@ class JobClaimer:
         if not await call.batcher.claim():
             _check_not_stopped()
             return False
-        self.choice.forget()  # the batch has claimed what was read
+        self.choice.forget()  # the batch has claimed the jobs that were read
         return True
 
     def claim_of(self, job: Job, lease: LeaseHandle) -> tuple[Change, bytes]:
-        """The change by which this worker alone starts a job, and the key of its claim."""
+        """Return the change by which this worker starts a job as its only worker, and the key of the claim."""
         key, worker = self.new_claim_key(job, lease), self.worker
         conditions = [self._table.is_nobody_at_work(job.id)]
         return Change(job, job.begun([worker], worker), conditions, self._claim_puts(job, key, lease)), key
 
     def started_alone(self, job: Job, key: bytes, lease: LeaseHandle) -> StartedJob:
-        """The attempt after the change of `claim_of`."""
+        """Describe the started job after the change from `claim_of` has been written."""
         return self._started(job, key, job.revision, 0, lease, job.revision)
 
     async def _claim_read_ahead(self, lease: LeaseHandle) -> StartedJob | None:
         """Claim one of the jobs that were read earlier. None means that the queue has to be read."""
         while (job := self.choice.take_job()) is not None:
             if job.failed_on or job.has_run:
-                # It may have to be left to another machine, or wait for its last worker. `claim` decides that after it
-                # has read the queue.
+                # This job may have to be left to another machine, or wait for its previous worker. `claim` decides that
+                # after it has read the queue.
                 self.choice.forget()
                 return None
-            # If a job was queued since the read, that one may come first, and the condition fails.
+            # A job that was queued since the read may come first. In that case the condition `is_unchanged` fails.
             if (started := await self.start(job, [], lease, self.choice.is_unchanged)) is not None:
                 return started
         return None
 
     async def is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
-        """Whether a worker of an earlier attempt is at work. `claims` are those for the next attempt."""
+        """Whether a worker of an earlier attempt is still working on the job.
+
+        `claims` are the claims for the next attempt, whose workers do not count.
+        """
         tokens, is_worked_on = {claim.create_revision for claim in claims}, False
         for entry in await self._table.at_work(job.id):
             if entry.create_revision in tokens or entry.create_revision > job.revision:
                 continue
             held = self.held.get((job.id, entry.create_revision))
             if held is not None and not held.is_in_block:
-                # A program without a block need not report on a lost claim. It shows the end by asking for more work.
+                # The claim is this worker's own. A program that uses no `with` block need not report on a lost claim:
+                # by asking for more work, it shows that the old work has ended.
                 await self._table.end_work(entry.key)
             else:
                 is_worked_on = True
@@ -257,15 +282,15 @@ class JobClaimer:
         was_idle = idle.is_counted
         await idle.leave()  # otherwise it would be woken for jobs that it does not claim
         if was_idle and view.queued:
-            with suppress(NoSpace):  # the coordinator also polls while jobs stay queued
-                await self._kv.txn().then(wake_workers(self._prefix)).commit()  # it may have been woken for one of them
+            with suppress(NoSpace):  # without the wake-up, the coordinator still finds queued jobs by polling
+                await self._kv.txn().then(wake_workers(self._prefix)).commit()  # pass on a wake-up that it may have had
         if idle.deadline.has_passed:
             raise NotAcquired(f"{job_model.machine_of(self.worker)} is drained: `reinstate` lets it claim jobs again")
         until = idle.deadline.at_most(DRAINED_POLL_S)
         await wait_keys(self._kv, [self._drained_key], until="deleted", deadline=until, lease=idle.lease)
 
     async def _leave_if_set_aside(self, idle: IdleWorker, view: QueueView, skipped: SkippedJobs) -> bool:
-        """If this machine is set aside, skip the jobs that others can do, and wait for a while if none is left.
+        """If this machine is set aside, skip the jobs that other workers can run, and wait for a while if none is left.
 
         Returns whether the queue has to be read again. Raises NotAcquired after the deadline.
         """
@@ -292,11 +317,12 @@ class JobClaimer:
         if view.others:
             # These jobs need resources that this worker lacks, so it wakes the workers that have them.
             await self._workers.wake_able(idle, view.others)
-        # An arbitrary idle worker may be unable to do the chosen job. Then this worker claims it.
+        # An arbitrary idle worker may be unable to run the chosen job. In that case this worker claims it itself.
         if not queued or not view.is_for_any:
             return False
         wanted = sum(map(job_model.workers_of, queued))
-        # A worker that has nothing to do starts a single job sooner itself. With a further slot it stays coordinator.
+        # If this worker runs no job, it starts a single job sooner than a woken worker would. It has another free slot,
+        # so it can remain the coordinator.
         call = claiming_for.get()
         if wanted == 1 and call is not None and call.slots is not None and call.slots.is_idle and call.slots.free > 0:
             return False
@@ -325,10 +351,11 @@ class JobClaimer:
         also: Sequence[Operation] = (),
         amounts: Mapping[str, float] | None = None,
     ) -> StartedJob | None:
-        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed.
+        """Claim a job as the last of its workers, which starts it. Returns None if the job has changed.
 
-        `key`: that of the claim, if the caller has chosen it. `also` is written with the claim. `amounts`: what the
-        attempt uses of each of its machines, for its history.
+        `claims` are the claims of the other workers. `key` is the key of the new claim, if the caller has chosen it.
+        The operations in `also` are written with the claim. `amounts` is what the attempt uses on each of its machines,
+        and is recorded in the job's history.
         """
         key = key or self.new_claim_key(job, lease)
         owners = [claim.value.decode(errors="replace") for claim in claims]
@@ -337,16 +364,17 @@ class JobClaimer:
             begun = replace(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
         conditions = [*more_conditions, missing(self._table.paused_key), self.is_not_drained]
         conditions += map(is_claim, claims[:COMPARED_MAX])
-        if not claims:  # otherwise `_join` has checked it, apart from these claims
+        if not claims:  # with other claims, `_join` has checked that only their workers are at work
             conditions.append(self._table.is_nobody_at_work(job.id))
         try:
             written = await self._table.write(job, begun, *conditions, also=[*self._claim_puts(job, key, lease), *also])
             if written is not None:
-                lease.check()  # it may have expired before the answer arrived
+                lease.check()  # the lease may have expired before the answer arrived
                 self.choice.on_claimed()
                 return self._started(written, key, written.revision, len(claims), lease, written.revision)
         except (ValueTooLarge, RequestTooLarge):
-            # A client of version 0.1 has submitted it. It must not block the jobs behind it.
+            # A client of version 0.1 has submitted a job that is too large to start. Fail it, so that it does not block
+            # the jobs behind it.
             refused = begun.failed(self.worker, "")
             await self._table.write(job, replace(refused, error="it is too large to start", history=[]))
             return None
@@ -365,7 +393,10 @@ class JobClaimer:
     def _started(
         self, job: Job, key: bytes, token: Revision, rank: int, lease: LeaseHandle, revision: Revision
     ) -> StartedJob:
-        """Describe the attempt that began at `revision`. Its keys follow from the arguments, so they are not read."""
+        """Describe the attempt that began at `revision`.
+
+        Its keys are derived from the arguments instead of being read.
+        """
         claim = KeyValue(key, token, token, 1, lease.id, self.worker.encode())
         timers = []
         if job.run_limit:
@@ -375,7 +406,7 @@ class JobClaimer:
         return StartedJob(Attempt(job, claim, job.workers, timers), rank, lease)
 
     async def _withdraw_after(self, error: BaseException, job: Job, key: bytes, lease: LeaseHandle) -> None:
-        """Withdraw a claim whose write may have happened, or may still be on its way."""
+        """After an error, withdraw a claim whose write may have been applied, or may still be in flight."""
         pending_at = job.revision if getattr(error, "may_have_happened", True) else 0
         ended_at = time()
         await free_eventually(
@@ -383,10 +414,11 @@ class JobClaimer:
         )
 
     async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0, ended_at: float = 0.0) -> None:
-        """Delete a claim that may exist although nobody works on its job. Its lease is kept alive, so it would stay.
+        """Delete a claim that may exist although nobody works on its job.
 
-        `pending_at`: the revision of the job for which an unanswered write may still make the claim. `ended_at`:
-        when the worker gave the claim up, in seconds since 1970, because an outage since then is not work.
+        The claim would not expire, because its lease is kept alive. `pending_at` is the revision of the job on which an
+        unanswered write may still make the claim. `ended_at` is when the worker gave the claim up, in seconds since
+        1970, so that an outage since then is not counted as work.
         """
         at_work_key = self._table.at_work_key(job_id, key)
         while True:
@@ -398,7 +430,7 @@ class JobClaimer:
                 job_model.backdate(back, ended_at or time())
                 if await self._table.write(job, back, is_claim(own), also=[Delete(at_work_key)]) is not None:
                     return None
-            # This gives the job a new revision, so a write that arrives later fails.
+            # `leave` gives the job a new revision, so a delayed write of the claim fails.
             elif await self.leave(job, key):
                 return None
 
@@ -407,10 +439,10 @@ class JobClaimer:
     async def _join(
         self, entry: KeyValue, revision: Revision, idle: IdleWorker, skipped: SkippedJobs
     ) -> StartedJob | None:
-        """As `_try_claim`, for a job for several workers."""
+        """Like `_try_claim`, for a job that needs several workers."""
         lease, deadline = idle.lease, idle.deadline
-        # From here on this worker is counted. If workers were counted only while they wait, slow ones would never find
-        # enough others, because those are reading the queue, too.
+        # From here on, this worker counts as available. If workers counted only while they wait, slow workers would
+        # never find enough others, because those would be reading the queue too.
         presence = [] if deadline.has_passed else idle.presence(revision)
         job_id = self.choice.id_of(entry.key)
         at_work_keys = page(self._table.at_work_prefix(job_id), keys_only=True)
@@ -434,12 +466,13 @@ class JobClaimer:
                 return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
                 if any(job_model.machine_of(claim.value.decode(errors="replace")) in drained for claim in claims):
-                    skipped.add_one(entry.key)  # that worker is about to leave the job, and then wakes the others
+                    skipped.add_one(entry.key)  # the drained worker is about to leave, and then wakes the others
                     return None
                 # One condition covers the machines of all workers, however many they are.
                 no_new_drain = CreateRevision(self._table.drained_key(""), prefix=True) < done.revision + 1
                 return await self.start(job, claims, lease, no_new_drain)
-            # Only a worker that would wait needs the census. The last one must not keep the others waiting for it.
+            # Count the workers only if this one would have to wait. The last worker must not delay the start by
+            # counting.
             if workers is None:
                 workers = await self._workers.count(job.resources, job.workers, keys) + (not idle.is_counted)
             if deadline.has_passed or workers < job.workers:  # waiting could not start the job
@@ -468,7 +501,7 @@ class JobClaimer:
         """The transaction that adds a claim to those of a job which needs further workers."""
         conditions = [*more_conditions, self._table.unchanged(job), missing(key), self.is_not_drained]
         conditions += map(is_claim, claims[:COMPARED_MAX])
-        # Write the document unchanged: its new revision shows the others that a claim was added.
+        # Rewrite the document unchanged: its new revision tells the other workers that a claim was added.
         same = Put(self._table.job_key(job.id), job.pack())
         writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix), *also
         return self._kv.txn().if_(*conditions).then(*writes)
@@ -482,7 +515,7 @@ class JobClaimer:
         *more_conditions: Compare,
         also: Sequence[Operation],
     ) -> bool:
-        """Claim a job that needs further workers, without waiting for them. False if the job has changed."""
+        """Claim a job that needs further workers, without waiting for them. Returns False if the job has changed."""
         try:
             return (await self._new_claim(job, claims, key, lease, *more_conditions, also=also).commit()).succeeded
         except BaseException as error:
@@ -490,7 +523,7 @@ class JobClaimer:
             raise
 
     async def read_joined(self, job_id: str, key: bytes, lease: LeaseHandle) -> Joined:
-        """What has become of a job for several workers since this one has added its claim."""
+        """Read whether a job for several workers has started since this worker added its claim."""
         return await self._joined(job_id, key, lease, await read(self._kv, *self._reads_of_joined(job_id, key)))
 
     def _reads_of_joined(self, job_id: str, key: bytes) -> list[Operation]:
@@ -513,7 +546,7 @@ class JobClaimer:
     async def _wait_for_others(
         self, job_id: str, key: bytes, lease: LeaseHandle, deadline: Deadline
     ) -> StartedJob | None:
-        """Wait until the last worker starts the job. None if this worker has left the job, or has lost its claim."""
+        """Wait until the last worker starts the job. Returns None if this worker has left the job or lost its claim."""
         job_key = self._table.job_key(job_id)
         patience = Deadline(PATIENCE_S)
         while True:
@@ -532,26 +565,29 @@ class JobClaimer:
                 if await self.leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker
-            # The wake-up key announces new jobs, one of which may come before this one.
+            # Also watch the wake-up key: it announces new jobs, and one of them may be ahead of this job.
             keys, until = [job_key, self._prefix + WAKE_UP_KEY], deadline.at_most(UPKEEP_S)
             await wait_keys(self._kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
 
     async def leave(self, job: Job, key: bytes) -> bool:
-        """Delete a claim of a job that has not started. False when the job has changed."""
+        """Delete this worker's claim on a job that has not started. Returns False if the job has changed."""
         same = Put(self._table.job_key(job.id), job.pack())
         deletes = Delete(key), Delete(self._table.at_work_key(job.id, key))
         left = self._kv.txn().if_(self._table.unchanged(job)).then(*deletes, same, wake_workers(self._prefix))
         return (await reserve.commit(self._kv, left, ends_work=True)).succeeded
 
     async def claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
-        """The claims with which a job started: some may be lost since."""
+        """The claims with which a job started at `revision`, including those that were lost since.
+
+        If that revision is compacted, the current claims are returned.
+        """
         try:
             return await self._table.claims(job_id, revision)
         except Compacted:
             return await self._table.claims(job_id)
 
     async def _is_needed_before(self, job: Job, workers: int, idle: int) -> bool:
-        """Whether the idle workers are too few for the queued jobs before this one."""
+        """Whether too few workers are idle for the jobs ahead of `job`, so that this worker is needed for those."""
         skipped = SkippedJobs(workers)
         while queued := (await self.choice.read_queue(skipped)).queued:
             for entry in queued:

@@ -1,17 +1,17 @@
-"""Makes the runs of the jobs with `cron`. docs/recurring-jobs.md has the rules, and timetable.py the calendar.
+"""Creates the runs of jobs that have `cron`. docs/recurring-jobs.md has the rules, and timetable.py the calendar.
 
-Such a job has no `starts`, so older versions see nothing to do. One transaction writes a run and advances the job, on
-the condition that the job is unchanged: no time gets two runs, even if several processes check the jobs.
+Such a job has no `starts`, so older versions ignore it. One transaction writes a run and advances the job, on the
+condition that the job is unchanged. So no scheduled time gets two runs, even if several processes check the jobs.
 
-A calendar needs a wall clock, and only one clock should decide. It is the leader's. A worker steps in if no leader has
-checked the jobs in time, and a worker whose clock disagrees with the last one first leaves the check to the others.
+A calendar needs a wall clock, and only one clock should decide: the leader's. A worker takes over if no leader has
+checked the jobs in time. A worker whose clock disagrees with the one used last first leaves the check to other workers.
 
 | key below `raftkv.cron/` | is |
 |---|---|
-| `job/ID` | the job makes runs. The next check deletes the key after the job has ended |
-| `new/ID` | no check has seen the job yet. The lease tells its age, so the submitter's clock does not matter |
+| `job/ID` | the job creates runs. After the job has ended, the next check deletes the key |
+| `new/ID` | no check has seen the job yet. The lease measures the job's age, so the submitter's clock does not matter |
 | `timer` | on a lease that ends when the next check is due, which wakes the leader |
-| `clock` | whose clock decides: the leader's, or one that shows this time at the end of the timer. It outlasts the timer |
+| `clock` | whose clock decides: the leader's, or any clock that shows the stored time when the timer ends. The key outlives the timer |
 | `beacon` | on a long lease, because a new leader finds queues by their keys on leases |
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
@@ -33,14 +33,20 @@ from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound
 
 CHECK_S: Final = 240.0
-"""The longest time between two checks. A lease notices neither a step of the clock nor the length of an outage."""
+"""The longest time between two checks.
+
+It is limited because the timer's lease notices neither a step of the wall clock nor the length of an outage.
+"""
 LATE_S: Final = 300.0
-"""A time that is longer ago is missed."""
+"""A scheduled time counts as missed if it is more than this many seconds ago."""
 TAKEOVER_S: Final = 30.0
-"""After the end of the timer, the check is left to the last clock for so long."""
+"""After the timer has ended, the check is reserved for this long for the clock that was used last."""
 CLOCKS_DIFFER_S: Final = 60.0
 SUBMIT_S: Final = 2.0
-"""The submitter's time is used if it is so near to the measured one, so that the time which it was told holds."""
+"""The submitter's timestamp is used if it is this close to the time measured by the lease.
+
+Then the first run is at the time that the submitter was told.
+"""
 
 _LEADER: Final = b"leader"
 _COMPLETE: Final = b"all jobs were checked"
@@ -48,7 +54,7 @@ _INCOMPLETE: Final = b"some jobs are left to others"
 
 
 class _Run(NamedTuple):
-    """What a job's time leads to: a run, or else the reason why there is none."""
+    """The outcome of a scheduled time: a run, or else the reason why it was skipped."""
 
     job: Job | None
     skipped: str = ""
@@ -61,13 +67,16 @@ class CronCheck:
         self._table = table
         self._is_leader = is_leader
         self._now = 0.0
-        """One time for the whole check, so that all jobs of a chain are in the same period."""
+        """The current time, fixed for the whole check, so that all jobs of a chain are in the same period."""
         self._new: dict[bytes, KeyValue] = {}
         self._checked: dict[str, Job] = {}
         self._made = 0
 
     async def run(self, pause: Callable[[], Awaitable[None]]) -> int:
-        """Make the runs that are due, and set the timer. Returns how many were made. `pause` lets other tasks run."""
+        """Create the runs that are due, and set the timer.
+
+        Returns how many runs were created. `pause` is called between two jobs, to let other tasks run.
+        """
         table = self._table
         if not has_parser():
             return 0
@@ -82,7 +91,8 @@ class CronCheck:
         self._new = {key.key: key async for found in pages(table.kv, table.cron_key("new/")) for key in found}
         jobs = await self._active(entries)
         for job in _needed_first(jobs):
-            # A job that this process cannot check, for lack of its zone, also holds up the jobs that need it.
+            # If this process cannot check a job because it lacks the time zone, it also skips the jobs that need that
+            # job.
             if all(needed in self._checked or needed not in jobs for needed in job.needs):
                 try:
                     self._checked[job.id] = await self._check(job)
@@ -96,7 +106,7 @@ class CronCheck:
         return self._made
 
     async def _active(self, entries: Sequence[KeyValue]) -> dict[str, Job]:
-        """The jobs of these entries that make runs, by id. It deletes the entries of the others."""
+        """Return the jobs of these entries that still create runs, by id. Delete the entries of the other jobs."""
         table, start = self._table, len(self._table.cron_key("job/"))
         own = {
             job_id: key for key in entries if key.value == CRON_ENTRY and (job_id := job_model.as_id(key.key[start:]))
@@ -112,11 +122,15 @@ class CronCheck:
 
     async def _forget_new(self, job_id: str) -> None:
         if (new := self._new.pop(self._table.cron_key(f"new/{job_id}"), None)) is not None and has_own_lease(new):
-            await self._table.delete_unchanged(new)  # the lease may be another user's
+            # Delete it first: the revoke can be refused if another user has granted the lease.
+            await self._table.delete_unchanged(new)
             await revoke_all(self._table.kv, [new.lease])
 
     async def _check(self, job: Job) -> Job:
-        """Bring a job up to now, and return it. Raises InvalidRequest if this process cannot tell its times."""
+        """Create the job's run if one is due, update its next time, and return the job.
+
+        Raises InvalidRequest if this process cannot compute the job's times.
+        """
         table = self._table
         while job.follows_cron:
             timetable = Timetable(job.cron, job.zone)
@@ -133,22 +147,25 @@ class CronCheck:
         return job
 
     async def _planned(self, job: Job, timetable: Timetable) -> Job:
-        """The job with its next time by this clock."""
+        """Return the job with `next_run` computed by this process's clock."""
         new = self._new.get(self._table.cron_key(f"new/{job.id}"))
         if new is not None and (left_s := await remaining_s(self._table.kv, new.lease)) is not None:
             began = time() - (CRON_LEASE_S - left_s)
             if job.history and abs(job.history[-1]["when"] - began) < SUBMIT_S:
                 began = job.history[-1]["when"]
             return replace(job, next_run=timetable.after(max(began, job.scheduled)))
-        # A clock that is set back repeats no time, because none up to `scheduled` is used again. But if the clock had
-        # jumped ahead and was corrected, the times that it jumped over are still to come.
+        # A clock that is set back repeats no run, because times up to `scheduled` are never used again. But if the
+        # clock had jumped ahead and was then corrected, the times that it jumped over (`gap`) are still to come.
         done = job.gap[0] if job.gap and self._now < job.gap[1] - CLOCKS_DIFFER_S else job.scheduled
         if not 0 < job.next_run <= self._now:
             return replace(job, next_run=timetable.after(max(self._now, done)))
         return job if job.next_run > done else replace(job, next_run=timetable.after(done))
 
     async def _take_turn(self, old: Job, job: Job, timetable: Timetable) -> Job | None:
-        """Make one run for all times that have passed, or note why not. None if the job has changed meanwhile."""
+        """Create one run for all scheduled times that have passed, or record why there is none.
+
+        Returns the updated job, or None if it has changed meanwhile.
+        """
         table, first = self._table, job.next_run
         due = timetable.latest(first, self._now)
         is_missed = job.missed == "skip" and self._now - due > LATE_S
@@ -171,6 +188,7 @@ class CronCheck:
         return written
 
     async def _run_for(self, job: Job, due: float, *, is_missed: bool) -> _Run:
+        """Build the run for the scheduled time `due`, or say why that time is skipped."""
         table = self._table
         last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
         if last is not None and not last.has_ended and not await self._give_up(last):
@@ -182,7 +200,7 @@ class CronCheck:
             other = self._checked.get(name)
             if other is None or not other.follows_cron:
                 return _Run(None, f"{name}, which it needs, was cancelled or removed")
-            # One that was cancelled at its latest time and retried since has only an older run.
+            # A dependency that was cancelled at its latest scheduled time, and retried since, has only an older run.
             if other.skipped or Timetable(other.cron, other.zone).after(other.scheduled) <= self._now:
                 return _Run(None, f"{name}, which it needs, had no run")
             (needed,) = await table.find_all([job_model.run_id(other)])
@@ -196,7 +214,10 @@ class CronCheck:
         return _Run(replace(run, order=order, scheduled=due))
 
     async def _give_up(self, run: Job) -> bool:
-        """Cancel a run that still waits for one that has ended without success. Returns whether it has ended."""
+        """Cancel a run that still waits for a dependency that has ended without success.
+
+        Returns whether the run has ended.
+        """
         table = self._table
         while run.state == SUBMITTED:
             needed = await table.find_all(run.waits_for)
@@ -211,7 +232,11 @@ class CronCheck:
         return run.has_ended
 
     async def _set_timer(self, revision: int, *, is_complete: bool, has_beacon: bool) -> None:
-        """`revision`: one before the jobs were read. A job that was submitted since has set a timer of its own."""
+        """Set the timer for the next check.
+
+        `revision` is from before the jobs were read. A job that was submitted since then has set the timer itself, and
+        that timer is left alone.
+        """
         table, kv, now = self._table, self._table.kv, time()
         times = [job.next_run for job in self._checked.values() if job.follows_cron]
         wait_s = max(min([now + CHECK_S, *times]) - now, 0.0) + 0.002
@@ -225,12 +250,13 @@ class CronCheck:
         while True:
             keeps = Put(clock, whose, lease=(await grant_for(kv, clock, wait_s + TAKEOVER_S)).id)
             ends = Put(timer, _COMPLETE if is_complete else _INCOMPLETE, lease=(await grant_for(kv, timer, wait_s)).id)
-            with suppress(LeaseNotFound):  # its time was over before the transaction arrived
+            with suppress(LeaseNotFound):  # a lease expired before the transaction arrived, so try again
                 await kv.txn().if_(is_same).then(ends, keeps if is_complete else Delete(clock)).commit()
                 return
 
 
 def _is_turn_of_worker(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -> bool:
+    """Whether this worker may make the check: one is due, and no clock that differs from its own has precedence."""
     if timers and timers[0].value != _INCOMPLETE:
         return False
     if not clocks:
@@ -241,7 +267,7 @@ def _is_turn_of_worker(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -
 
 
 def _needed_first(jobs: Mapping[str, Job]) -> list[Job]:
-    """The jobs, each behind those that it needs. Those of a cycle are left out."""
+    """Sort the jobs so that each comes after its dependencies. Jobs in a dependency cycle are left out."""
     ordered: dict[str, Job] = {}
     left = sorted(jobs.values(), key=lambda job: job.order)
     while left:
@@ -255,7 +281,10 @@ def _needed_first(jobs: Mapping[str, Job]) -> list[Job]:
 
 
 def next_run_text(job: Job) -> str:
-    """When a recurring job makes its next run, in its zone; "" for any other job, and while that is not known."""
+    """When a recurring job creates its next run, in its time zone.
+
+    Returns "" for any other job, and while the time is not known.
+    """
     moment = job.next_run if job.follows_cron else job.starts if job.every else 0.0
     if not moment:
         return ""
@@ -263,7 +292,7 @@ def next_run_text(job: Job) -> str:
 
 
 async def why_waiting(table: JobTable, job: Job) -> str:
-    """As `reason`, for a job that follows its `cron`."""
+    """Explain what a job with `cron` is waiting for, as reason.py does for other jobs."""
     why = f"It does not run itself: a new job is made of it at the times of {job.cron!r}."
     if job.next_run:
         due = in_zone(job.next_run, job.zone)

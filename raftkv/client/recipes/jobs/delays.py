@@ -1,19 +1,21 @@
-"""The index of delayed jobs, by which any number of them needs few leases.
+"""The index of delayed jobs, which lets any number of delays share a few leases.
 
-No client's clock may decide when a job is due, and the only clock that a cluster shows is the remaining time of a
-lease. So jobs that are due at about the same time form a bucket with one lease, its clock. The entry of a job says how
-much of that lease is left when the job is due. A second lease ends before the first job of the bucket can be due. Its
-end closes the bucket for new entries, and wakes the leader's upkeep, which then follows the clock (upkeep.py).
+No client's clock may decide when a job is due, and the only clock that a cluster exposes is the remaining time of a
+lease. So jobs that are due at about the same time form a bucket with one lease, called the bucket's clock. A job's
+entry says how much time that lease has left when the job is due. A second lease expires before the first job of the
+bucket can be due. That closes the bucket for new entries and wakes the leader's upkeep, which then queues the jobs as
+the clock runs down (upkeep.py).
 
 | key below `e/` | is |
 |---|---|
-| `raftkv-WIDTH-NUMBER-TRY` | on the clock of a bucket. Clients find it by their own time, and then check it |
+| `raftkv-WIDTH-NUMBER-TRY` | on a bucket's clock. Clients compute the name from their time, then check the lease |
 | `raftkv.CLOCK` | the bucket is open. The key is on the second lease |
 | `raftkv.CLOCK/ORDER/ID` | the entry of a job. `d/ID` has this name as its value |
 
-Such a `d/ID` is on no lease, because clients up to version 0.3.0 revoke its lease when they cancel the job. Short
-delays and the first few of a queue are not in the index: their `d/ID` has a lease of its own, as in earlier versions.
-So have all delays on etcd and beside an older member, where there may be nobody who reads the index.
+The `d/ID` of an indexed job has no lease, because clients up to version 0.3.0 revoke that lease when they cancel the
+job. Short delays and the first few delays of a queue are not indexed: their `d/ID` has its own lease, as in earlier
+versions. The same holds for all delays on etcd and in a cluster with an older member, where the leader may not read the
+index.
 """
 
 import math
@@ -34,12 +36,15 @@ from raftkv.wire.versions import read_version
 
 BUCKETS: Final = b"e/raftkv."
 OWN_LEASES_MAX: Final = 64
-"""A queue uses the index once it has so many delayed jobs."""
+"""A queue uses the index once it has this many delayed jobs."""
 INDEXED_DELAY_S_MIN: Final = 8.0
-"""A shorter delay holds its lease only briefly, and the leases of its bucket would be below the minimum TTL."""
+"""Shorter delays are not indexed.
+
+They hold a lease only briefly, and their bucket's leases would be below the minimum TTL.
+"""
 INDEXED_SINCE: Final = (0, 3, 2)
 TRIES: Final = 4
-"""Clients whose clocks disagree need different buckets for the same time."""
+"""How many buckets are tried for one time. Clients whose clocks disagree need different buckets for it."""
 BUCKETS_PER_WRITE_MAX: Final = 16
 
 _ORDER_END: Final = 10**15 - 1
@@ -51,13 +56,13 @@ class Entry(NamedTuple):
 
     clock: int
     job_id: str
-    """Empty for the key that says that the bucket is open."""
+    """Empty for the key that marks the bucket as open."""
     left_s: float
-    """The job is due when the clock has no more than this left."""
+    """The job is due when the bucket's clock has at most this many seconds left."""
 
 
 def decode(name: bytes) -> Entry | None:
-    """A key of the index by its name below the queue's prefix; None for any other name."""
+    """Decode a key of the index, given without the queue's prefix. Returns None for any other name."""
     found = _NAME.fullmatch(name)
     if found is None or not (clock := int(found[1], 16)):
         return None
@@ -71,7 +76,7 @@ def bucket_name(clock: int) -> bytes:
 
 
 def entry_name(delay: KeyValue, job_id: str) -> bytes:
-    """The name of a job's entry, by its key `d/ID`. Empty if the job is not in the index."""
+    """The name of a job's entry, given the job's key `d/ID`. Empty if the job is not in the index."""
     entry = None if delay.lease else decode(delay.value)
     return delay.value if entry is not None and entry.job_id == job_id else b""
 
@@ -81,7 +86,7 @@ class _Bucket(NamedTuple):
 
     clock: int
     ends: float
-    """The clock lasts at least until this time of this client."""
+    """The bucket's clock lasts at least until this time, measured by this client's wall clock."""
     is_open: KeyValue
 
 
@@ -97,7 +102,10 @@ class Placement:
         self._used: dict[int, KeyValue] = {}
 
     async def place(self, job: Job, *, ends_work: bool) -> bytes:
-        """The name of a delayed job's entry. Empty if it needs a lease of its own. `ends_work`: see reserve.py."""
+        """Return the name for a delayed job's entry, or b"" if the job needs a lease of its own.
+
+        `ends_work` is explained in reserve.py.
+        """
         delay_s = job.starts - time()
         if delay_s < INDEXED_DELAY_S_MIN or await self._is_one_of_few() or not await self._is_index_read():
             return b""
@@ -119,7 +127,10 @@ class Placement:
         return b""
 
     def guards(self) -> Sequence[Operation]:
-        """Operations that raise LeaseNotFound if a bucket has closed meanwhile: nobody would notice its new entry."""
+        """Operations that make the transaction raise LeaseNotFound if a bucket has closed meanwhile.
+
+        Nobody would notice a new entry in a closed bucket.
+        """
         return [Put(entry.key, entry.value, lease=entry.lease) for entry in self._used.values()]
 
     async def has_closed(self) -> bool:
@@ -127,6 +138,7 @@ class Placement:
         return None in [await remaining_s(self._kv, entry.lease) for entry in self._used.values()]
 
     async def _is_one_of_few(self) -> bool:
+        """Count one more delayed job, and return whether the queue has so few that each may have its own lease."""
         if self._delayed is None:
             (found,) = await read(self._kv, Range(prefix=self._prefix + b"s/", count_only=True))
             self._delayed = found.count
@@ -134,7 +146,7 @@ class Placement:
         return self._delayed <= OWN_LEASES_MAX
 
     async def _is_index_read(self) -> bool:
-        """Whether each member that can become the leader reads the index. Those of etcd have no version."""
+        """Whether every member that can become the leader reads the index. Members of etcd report no version."""
         if self._has_reader is None:
             members = (await self._kv._read([MEMBERS], True, None))[1]
             versions = [version for member in members if (version := read_version(member.get("version", "")))]
@@ -142,7 +154,7 @@ class Placement:
         return self._has_reader
 
     async def _bucket(self, key: bytes, closes: float, lasts_s: float, ends_work: bool) -> _Bucket | None:
-        """The bucket with this key, which is made if there is none. None if it takes no entries."""
+        """Return the bucket with this key, creating it if needed. Returns None if it accepts no entries."""
         kv = self._kv
         clock = await kv.get_kv(key)
         if clock is None:
@@ -152,7 +164,7 @@ class Placement:
             txn = kv.txn().if_(missing(key)).then(lease.put, window.put)
             try:
                 is_made = (await reserve.commit(kv, txn, ends_work=ends_work)).succeeded
-            except LeaseNotFound:  # its time was over before the transaction arrived
+            except LeaseNotFound:  # a lease expired before the transaction arrived
                 is_made = False
             if not is_made:
                 await revoke_all(kv, [lease.id, window.id])
@@ -162,6 +174,6 @@ class Placement:
         is_open = await kv.get_kv(self._prefix + bucket_name(clock.lease))
         if is_open is None or not has_own_lease(is_open):
             return None
-        asked = time()  # before the request, so that its duration can only add to a delay
+        asked = time()  # taken before the request, so that latency can lengthen a delay but never shorten it
         left_s = await remaining_s(kv, clock.lease)
         return None if left_s is None else _Bucket(clock.lease, asked + left_s, is_open)

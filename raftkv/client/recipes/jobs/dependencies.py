@@ -1,4 +1,4 @@
-"""For which other jobs a job has to wait when it is submitted or retried. table.py tells it when they end."""
+"""Which jobs a job has to wait for when it is submitted or retried. table.py notifies the job when they end."""
 
 from typing import Container, Iterable, Mapping, Sequence
 
@@ -10,16 +10,19 @@ from raftkv.errors import InvalidRequest, JobNotFound
 
 
 async def read_dependencies(table: JobTable, jobs: Iterable[Job], *, but: Container[str] = ()) -> dict[str, Job]:
-    """The existing jobs that these need or follow, by id. Each is read once."""
+    """Read the existing dependencies of `jobs`, except those in `but`. Returns them by id, and reads each once."""
     ids = sorted({other for job in jobs for other in (*job.needs, *job.follows) if other not in but})
     return {job.id: job for job in await table.find_all(ids) if job is not None}
 
 
 def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) -> list[str]:
-    """The jobs for which this one has to wait. Raises JobNotFound when one is neither in `known` nor in `done`."""
+    """The ids of the dependencies that `job` still has to wait for.
+
+    Raises JobNotFound if a dependency is neither in `known` nor in `done`.
+    """
     needs, waits_for = set(job.needs), []
     for other in sorted({*needs, *job.follows}):
-        if is_label_entry(other):  # jobs that have only ended may have been retried since
+        if is_label_entry(other):  # a `follows` by label is always checked again: its jobs may have been retried
             waits_for += [other] * (other not in done or other not in needs)
         elif other not in known:
             if other not in done:
@@ -30,7 +33,7 @@ def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) ->
 
 
 def check_chain(job: Job, known: Mapping[str, Job]) -> None:
-    """Raises JobNotFound or InvalidRequest unless all that a job with `cron` needs are such jobs, too."""
+    """Raise JobNotFound or InvalidRequest unless every dependency of a job with `cron` exists and has `cron` too."""
     for name in job.needs:
         if name not in known:
             raise JobNotFound(f"there is no job {name!r}, which this job needs")
@@ -39,7 +42,7 @@ def check_chain(job: Job, known: Mapping[str, Job]) -> None:
 
 
 async def check_needed_labels(table: JobTable, job: Job) -> None:
-    """Raises JobNotFound when a job that this ended one still needed by its labels was removed."""
+    """Raise JobNotFound if an ended job was still waiting, by label, for a job that has been removed."""
     for entry in job.unmet:
         if is_label_entry(entry) and entry in job.needs:
             states = await table.states(await label_waits.awaited_ids(table, label_waits.wait_of(job, entry)))
@@ -51,10 +54,13 @@ async def check_needed_labels(table: JobTable, job: Job) -> None:
 
 
 def retried(job: Job, known: Mapping[str, Job], who: str) -> Job:
-    """The job after `retry`. Raises JobState, or JobNotFound when a job that it still waited for was removed."""
-    if job.cron:  # its runs wait, and it does not
+    """Return the job as it is after `retry`.
+
+    Raises JobState, or JobNotFound if a dependency that the job was still waiting for has been removed.
+    """
+    if job.cron:  # only its runs wait for dependencies, not the job itself
         return job.retried(who)
-    job.retried(who)  # raises JobState before JobNotFound
+    job.retried(who)  # called only to raise JobState first, before any JobNotFound
     return job.retried(who, unfinished(job, known, done={*job.needs, *job.follows} - {*job.unmet}))
 
 
@@ -63,7 +69,7 @@ async def recheck_dependencies(table: JobTable, jobs: Sequence[Job]) -> list[Job
     states = await table.states(sorted({other for job in jobs for other in job.waits_for}))
     checked = []
     for job in jobs:
-        # No job has the id of an entry for labels, so these are among them.
+        # A label entry is never the id of a job, so its state is None and `ended` includes it.
         ended = [other for other in job.waits_for if states[other] is None or states[other] in ENDED]
         for other in ended:
             if is_label_entry(other):

@@ -1,4 +1,4 @@
-"""The figures of job queues for /metrics. Each takes a fixed number of reads, because members cache their counts."""
+"""The figures of job queues for /metrics. Each figure takes a fixed number of reads, because members cache counts."""
 
 from typing import Final, Iterable, Mapping, NamedTuple
 
@@ -16,19 +16,22 @@ from raftkv.wire.commands import prefix_range_end
 
 PRIORITIES_MAX: Final = 16
 FIRST_JOBS: Final = 16
-"""The oldest queued job is looked for among so many of each priority. A job that is queued again keeps its place."""
+"""The oldest queued job is searched among this many first jobs of each priority.
+
+The very first job need not be the oldest, because a job that is queued again keeps its place.
+"""
 QUEUES_COMPARED_MAX: Final = 1_000
 
 
 class QueueFigures(NamedTuple):
-    """One queue."""
+    """The metrics of one queue."""
 
     name: bytes
     jobs: Mapping[str, int]
-    """By state."""
+    """The number of jobs in each state."""
     workers: int
     queued_since_s: float | None
-    """When the job that has waited longest was queued, in seconds since 1970. None: no job is queued."""
+    """When the job that has waited longest was queued, in seconds since 1970. None if no job is queued."""
 
 
 async def find_queues(kv: ClientOperations) -> list[bytes]:
@@ -44,7 +47,7 @@ async def find_queues(kv: ClientOperations) -> list[bytes]:
 
 
 async def busiest(kv: ClientOperations, prefixes: Iterable[bytes], queues_max: int) -> list[QueueFigures]:
-    """The figures of those queues that have the most queued and running jobs, by name."""
+    """The figures of the `queues_max` queues with the most queued and running jobs, sorted by name."""
     load = {prefix: sum(await _count(kv, prefix + b"q/", prefix + b"r/")) for prefix in prefixes}
     chosen = sorted(load, key=lambda prefix: -load[prefix])[:queues_max]
     return [await _figures(kv, prefix) for prefix in sorted(chosen)]

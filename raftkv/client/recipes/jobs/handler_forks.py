@@ -1,6 +1,7 @@
-"""Ends a child that a handler has made by `os.fork()`, when the child leaves that handler.
+"""Exits a child process that a handler has created with `os.fork()`, as soon as the child leaves the handler.
 
-It must not return into the worker: the claim is the parent's, and the threads that the worker waits for are not there.
+The child must not return into the worker's loop. The claim belongs to the parent, and the threads that the worker waits
+for do not exist in the child.
 """
 
 import os
@@ -11,7 +12,7 @@ from typing import Iterator, NoReturn
 
 @contextmanager
 def ending_children() -> Iterator[None]:
-    """Only the process that has entered this block leaves it."""
+    """A block that only the process which entered it can leave. A forked child exits at the end of the block."""
     process_id = os.getpid()
     try:
         yield
@@ -24,7 +25,10 @@ def ending_children() -> Iterator[None]:
 
 
 def _exit(error: BaseException | None) -> NoReturn:
-    """With the exit code and output of a program that ends so. The functions of `atexit` are left to the parent."""
+    """Exit with the code and the output that Python gives a program which ends with `error`.
+
+    The `atexit` functions do not run, because they belong to the parent.
+    """
     code = 1
     try:
         if error is None:
@@ -36,7 +40,7 @@ def _exit(error: BaseException | None) -> NoReturn:
         else:
             sys.stderr.write(f"{error.code}\n")
         for stream in (sys.stdout, sys.stderr):
-            with suppress(AttributeError, OSError, ValueError):  # it is None, broken or closed
+            with suppress(AttributeError, OSError, ValueError):  # the stream is None, broken or closed
                 stream.flush()
     finally:
         os._exit(code)

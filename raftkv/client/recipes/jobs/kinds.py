@@ -1,11 +1,11 @@
-"""The first queued jobs of each kind of resources, without a read of all the jobs before them.
+"""Finds the first queued jobs of each kind of resources, without reading all the jobs ahead of them.
 
-A reading has three steps. It advances the checkpoint (needs_index.py) over the jobs that were queued since. It reads
-the checkpoint's spans of `q/`, which hold the jobs without resources. And it reads the index by needs, kind by kind.
+A lookup has three steps. First it advances the checkpoint (needs_index.py) over the jobs that were queued since. Then
+it reads the checkpoint's spans of `q/`, which hold the jobs without resources. Last it reads the index, kind by kind.
 
-On its way it adds the entries that older clients have left out, deletes the stale ones, and shortens the spans. It
-stores the checkpoint if that spares others some work, so each job is passed about once, not once by each worker. A
-reading is also right if nothing can be written, as above the quota.
+Along the way it adds the index entries that older clients have left out, deletes stale entries, and shortens the spans.
+It stores the checkpoint if that saves other workers enough work, so each job is scanned about once and not once per
+worker. A lookup is also correct if nothing can be written, as in a cluster over its quota.
 """
 
 from contextlib import suppress
@@ -29,15 +29,18 @@ from raftkv.wire.commands import prefix_range_end
 
 OPERATIONS_AT_ONCE: Final = 100
 KINDS_READ: Final = 16
-"""The entries that one step of the search for kinds reads. It finds several kinds if they have few jobs."""
+"""How many entries one step of the search for kinds reads. A step finds several kinds if they have few jobs."""
 SPAN_READ: Final = 32
 CHECKPOINT_KEYS: Final = 32
 CHECKPOINT_REVISIONS: Final = 500
-"""A checkpoint is stored if it saves a read of so many keys, or the members a search of so many revisions."""
+"""A checkpoint is stored if it saves reading CHECKPOINT_KEYS keys, or saves searching this many revisions."""
 REQUEST_KEYS: Final = 4
-"""A request that finds nothing counts as a read of so many keys."""
+"""A request that finds nothing is taken to cost as much as a read of this many keys."""
 SUBMITS_PER_CHECKPOINT: Final = 127
-"""A prime, so that jobs with resources meet its multiples also if they alternate with others."""
+"""A job with resources advances the checkpoint if its order number is a multiple of this.
+
+It is a prime, so that such jobs hit its multiples even if they alternate with jobs without resources.
+"""
 
 
 class Kind(NamedTuple):
@@ -45,11 +48,11 @@ class Kind(NamedTuple):
 
     resources: Mapping[str, Any]
     first: KeyValue
-    """The entry in `q/` of the one whose turn it is."""
+    """The entry in `q/` of the first job of this kind."""
 
 
 class _Progress:
-    """The checkpoint during one reading. Tasks and threads share only its finished values."""
+    """The mutable checkpoint of one lookup. Tasks and threads share only the finished `Checkpoint`."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         self.revision = checkpoint.revision
@@ -66,24 +69,25 @@ class QueuedKinds:
         self._queue = table.prefix + b"q/"
         self._checkpoint_key = table.prefix + needs_index.CHECKPOINT_KEY
         self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
-        """What jobs ask for, by `demand_of` their entries."""
+        """The resources that jobs need, by the `demand_of` their entries."""
         self._known: tuple[Revision, Checkpoint] = (0, Checkpoint())
-        """The mod revision of the stored checkpoint, and what this client has made of that checkpoint."""
+        """The mod revision of the stored checkpoint, and that checkpoint as this client has advanced it since."""
 
     async def first_of_each(self) -> list[Kind]:
-        """Each kind of resources with its first queued job, in the order of the queue. No resources are a kind, too.
+        """Return each kind of resources with its first queued job, in the order of the queue.
 
-        A job that an older client has queued behind hundreds of jobs without resources may be seen only after them.
+        The jobs without resources form a kind too. A job that an older client has queued behind hundreds of jobs
+        without resources may be seen only after those.
         """
         return (await self.first_for({}, 1))[1]
 
     async def first_for(
         self, resources: Mapping[str, Any], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
     ) -> tuple[list[KeyValue], list[Kind]]:
-        """The entries in `q/` of the first jobs that a worker with `resources` can do, and `first_of_each`.
+        """Return the entries in `q/` of the first jobs that a worker with `resources` can run, and `first_of_each`.
 
-        They are at most `limit`, and none only if there is none. `is_wanted` gets the key and the value of such
-        entries, and can leave some out. A job that is queued during the call may be missed.
+        At most `limit` entries are returned, and the list is empty only if there is no such job. `is_wanted` filters
+        the entries, and may rely only on their key and value. A job that is queued during the call may be missed.
         """
 
         def is_able(entry: KeyValue) -> bool:
@@ -102,7 +106,8 @@ class QueuedKinds:
         for found in (await self._read_index({*map(demand_of, heads)} - {*self._demands}, KINDS_READ)).values():
             await self.learn(found)
         able = [demand_of(head) for head in heads if is_able(head)]
-        # Several kinds share the limit. Behind the last entry that was read of one kind, the order is not known.
+        # The kinds share the limit. If a kind has used up its share, the merged order is known only up to its last
+        # entry.
         share = -(-limit // max(len(able), 1))
         indexed = (await self._read_index(able, share, is_match)).values()
         known_to = min((found[-1].key for found in indexed if len(found) >= share), default=None)
@@ -111,29 +116,32 @@ class QueuedKinds:
         return first[:limit], self._kinds_among([*unindexed, *heads])
 
     async def on_submitted(self, jobs: Iterable[Job]) -> None:
-        """Advance the checkpoint now and then. Otherwise the first worker would have to read a whole sweep."""
+        """Advance the checkpoint after some of the submits.
+
+        Otherwise the first worker would have to scan a whole sweep.
+        """
         due = [job for job in jobs if job.resources and job.state == QUEUED and job.order % SUBMITS_PER_CHECKPOINT == 0]
         if due:
-            with suppress(RaftKVError):  # the jobs are submitted, and workers find them without this
+            with suppress(RaftKVError):  # the jobs are submitted, and workers find them without a checkpoint
                 await self._keep(*await self._advance())
-                # If all workers are of an older version, nobody else deletes the entries that they leave.
+                # This read deletes stale entries. Older workers leave them behind, and there may be no newer worker.
                 await self._read_index({job.index_workers // DEMAND for job in due}, 1)
 
-    # What jobs ask for.
+    # The resources that jobs need.
 
     def entries_among(self, keys: Iterable[KeyValue]) -> list[KeyValue]:
-        """The entries among keys of the table `q/`. Other recipes of the same name can have keys there."""
+        """Filter keys of the table `q/` down to queue entries. Other recipes of the same name can have keys there."""
         start = len(self._queue)
         return [kv for kv in keys if job_model.is_queue_name(kv.key[start:]) and (not kv.value or kv.value.isdigit())]
 
     async def learn(self, entries: Iterable[KeyValue]) -> None:
-        """Read one job of each new kind among these entries of `q/`, for `resources_of`."""
+        """Read one job of each unknown kind among these entries of `q/`, so that `resources_of` knows the kind."""
         unknown = {demand: entry for entry in entries if (demand := demand_of(entry)) not in self._demands}
         jobs = await self._table.find_all([job_model.id_of_queue_name(self._name(kv)) for kv in unknown.values()])
         self._demands.update((job.index_workers // DEMAND, job.resources) for job in jobs if job)
 
     def resources_of(self, entry: KeyValue) -> Mapping[str, Any] | None:
-        """What the job of an entry asks for. None if `learn` has found no job of its kind."""
+        """The resources that the job of an entry needs. None if `learn` has found no job of its kind."""
         return self._demands.get(demand_of(entry))
 
     def _kinds_among(self, entries: Iterable[KeyValue]) -> list[Kind]:
@@ -149,7 +157,7 @@ class QueuedKinds:
     # The jobs without an entry in the index.
 
     async def _advance(self) -> tuple[KeyValue | None, _Progress]:
-        """The stored checkpoint's key, and a checkpoint of now."""
+        """Return the stored checkpoint's key-value, and a checkpoint that is advanced to the current revision."""
         prefix = self._table.prefix
         reads = map(Get, (self._checkpoint_key, prefix + WAKE_UP_KEY, prefix + b"n"))
         done = await self._table.kv.txn().then(*reads).commit()
@@ -158,7 +166,7 @@ class QueuedKinds:
         if seen != (stored.mod_revision if stored else 0):
             checkpoint = (stored and needs_index.unpack_checkpoint(stored)) or Checkpoint()
         progress = _Progress(checkpoint)
-        # Each client that queues a job writes the wake-up key.
+        # Each client that queues a job writes the wake-up key. If that key is unchanged, no job was queued.
         if wake_up is None or wake_up.mod_revision > checkpoint.revision:
             is_number = counter is not None and counter.value.isdigit() and len(counter.value) < 20
             await self._add_new(progress, int(counter.value) if counter and is_number else 0)
@@ -180,8 +188,8 @@ class QueuedKinds:
                 break
             start = after(found.kvs[-1])
             if 2 * len(unindexed) > len(entries):
-                # Perhaps a million jobs without resources follow. So the rest of this priority becomes a span, which is
-                # read only as far as somebody needs it.
+                # Most of this page is not indexed, and a million more such jobs may follow. So the rest of this
+                # priority becomes one span, which is read only as far as a lookup needs it.
                 last = position_of(self._name(entries[-1]))
                 rest = Span(last, max(needs_index.with_order(last, last_order), last) + 1)
                 progress.spans.append(rest)
@@ -191,7 +199,10 @@ class QueuedKinds:
     async def _read_spans(
         self, progress: _Progress, limit: int, is_match: Callable[[KeyValue], bool]
     ) -> list[KeyValue]:
-        """The entries without one in the index, up to `limit` matches. Shortens the spans to what it has found."""
+        """Read the queue entries that are not indexed, until `limit` of them match.
+
+        The parts of the spans that were read shrink to the entries that were found.
+        """
         unindexed: list[KeyValue] = []
         left, start, size = progress.spans[::-1], b"", SPAN_READ
         while left and limit > 0:
@@ -216,11 +227,15 @@ class QueuedKinds:
         return Span(position, position + 1)
 
     async def _without_index(self, entries: Sequence[KeyValue]) -> list[KeyValue]:
-        """Add the missing entries of these jobs to the index. Returns the jobs that have none even then."""
+        """Add the missing index entries for these queue entries.
+
+        Returns the queue entries that are still not indexed: those without resources, and those whose index entry was
+        not written.
+        """
         prefix = self._table.prefix
         needing = {kind_prefix(prefix, demand_of(kv)) + self._name(kv): kv for kv in entries if _has_resources(kv)}
         kinds = [list(keys) for _, keys in groupby(sorted(needing), lambda key: demand_of(needing[key]))]
-        # Older jobs can lie between these. An entry that the limit cuts off is only written once more.
+        # Entries of older jobs can lie between these keys. If the limit cuts an entry off, it is merely written again.
         reads = [Range(keys[0], keys[-1] + b"\0", limit=2 * len(keys), counted=False) for keys in kinds]
         found = (kv for each in await self._read_all(reads) for kv in each.kvs)
         indexed = {kv.key for kv in found if needs_index.queue_entry_of(prefix, kv) is not None}
@@ -229,7 +244,10 @@ class QueuedKinds:
         return sorted([*(kv for kv in entries if not _has_resources(kv)), *([] if is_written else lacking)])
 
     async def _add_entries(self, lacking: Sequence[KeyValue]) -> bool:
-        """Write the entries of the index for these of `q/`. False if that is refused, or left to another client."""
+        """Write the index entries for these entries of `q/`.
+
+        Returns False if the cluster refuses the write, or if another client is writing them.
+        """
         prefix, head = self._table.prefix, lacking[0]
         first, *rest = (needs_index.entry_put(prefix, self._name(kv), int(kv.value)) for kv in lacking)
         # Hundreds of workers may find the same jobs at once. Only the one that writes the first entry sends the rest.
@@ -245,19 +263,22 @@ class QueuedKinds:
         checkpoint, seen = Checkpoint(progress.revision, progress.spans), stored.mod_revision if stored else 0
         self._known = seen, checkpoint
         last = Checkpoint() if stored is None else needs_index.unpack_checkpoint(stored)
-        if last is None:  # another program has a key of this name
+        if last is None:  # another program uses this key
             return
         is_old = progress.keys_saved > 0 and checkpoint.revision - last.revision > CHECKPOINT_REVISIONS
         if is_old or progress.keys_saved >= CHECKPOINT_KEYS:
             txn, key, value = self._table.kv.txn, self._checkpoint_key, checkpoint.pack()
-            # Of clients that store one at the same time, the one with the latest revision wins.
+            # If several clients store a checkpoint at the same time, the checkpoint with the latest revision wins.
             if_older = txn().if_(Value(key) > Checkpoint().pack(), Value(key) < value).then(Put(key, value))
             await self._write([txn().if_(ModRevision(key) == seen).then(Put(key, value)).else_(if_older)])
 
     # The index.
 
     async def _indexed_demands(self) -> list[int]:
-        """The kinds that have entries. Each step goes on behind the last kind that it has seen."""
+        """The demands of the kinds that have index entries.
+
+        Each read skips to the end of the last kind that was seen.
+        """
         prefix, start = self._table.prefix, b""
         demands: dict[int, None] = {}
         while True:
@@ -271,7 +292,7 @@ class QueuedKinds:
     async def _read_index(
         self, demands: Iterable[int], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
     ) -> dict[int, list[KeyValue]]:
-        """For each kind, the entries in `q/` of its first wanted jobs: at least `limit`, unless it has no more."""
+        """Read the entries in `q/` of each kind's first wanted jobs: at least `limit`, unless it has fewer."""
         prefix, size = self._table.prefix, limit
         queued: dict[int, list[KeyValue]] = {demand: [] for demand in demands}
         starts = dict.fromkeys(queued, b"")
@@ -290,7 +311,10 @@ class QueuedKinds:
         return queued
 
     async def _still_queued(self, pairs: Sequence[tuple[KeyValue, KeyValue]]) -> list[KeyValue]:
-        """Check entries of the index against the entries of `q/` that they name, and delete the stale ones."""
+        """Check pairs of an index entry and the entry of `q/` that it names.
+
+        Returns the entries of `q/` that still exist, and deletes the stale index entries.
+        """
         queued, gone = [], []
         answers = await self._read_all([Get(named.key) for _, named in pairs])
         for (entry, named), found in zip(pairs, answers, strict=True):
@@ -298,7 +322,8 @@ class QueuedKinds:
                 gone.append((entry, named))
             elif found.kvs[0].value == named.value:
                 queued.append(found.kvs[0])
-        # Usually a worker has just claimed the job and has deleted both entries. A read is cheaper than a write.
+        # Usually a worker has just claimed the job and deleted both entries. So read first, which is cheaper than a
+        # write.
         answers = await self._read_all([Get(entry.key) for entry, _ in gone])
         txn = self._table.kv.txn
         deletions = [
@@ -316,7 +341,10 @@ class QueuedKinds:
         return answers
 
     async def _write(self, corrections: Sequence[BranchItem]) -> bool:
-        """False if the cluster refuses them. Readings are right without them."""
+        """Write corrections of the index.
+
+        Returns False if the cluster refuses them. Lookups are correct without them.
+        """
         try:
             for first in range(0, len(corrections), OPERATIONS_AT_ONCE):
                 await self._table.kv.txn().then(*corrections[first : first + OPERATIONS_AT_ONCE]).commit()

@@ -1,13 +1,13 @@
-"""A job that needs or follows all jobs with some labels, however many they are.
+"""Lets a job wait (`needs` or `follows`) for all jobs with some labels, however many they are.
 
-Its document has one entry for all of them, such as `label/run=7`, which cannot be the id of a job. So the document
-stays small, and is written once when the last of them ends. Older clients find no such job, and leave it waiting.
+The waiting job's document has one label entry for all of them, such as `label/run=7`, which cannot be a job id. So the
+document stays small and is written only once, when the last job ends. Older clients leave such a job waiting.
 
-Each awaited job has two keys, which are written before the waiting job is. The entry in `w/` makes its end call
-`tell`. The key in `raftkv.awaited/` is the truth: the wait is over when none is left. Clients up to version 0.3.1 do
-not know these keys, so the upkeep checks the waits that `raftkv.sweeps/waiting/` lists (sweeps.py).
+Each awaited job gets two keys, which are written before the waiting job. The entry in `w/` makes the end of the job
+call `tell`. The key in `raftkv.awaited/` is authoritative: the wait is over when no such key is left. Clients up to
+version 0.3.1 do not know these keys, so the upkeep checks the waits listed in `raftkv.sweeps/waiting/` (sweeps.py).
 
-A job that is followed also has a key in `raftkv.followed/` until it succeeds, because a retry can undo any other end.
+A followed job also has a key in `raftkv.followed/` until it succeeds, because a retry can undo any other end.
 """
 
 import re
@@ -32,7 +32,7 @@ _NAME: Final = re.compile(rb"raftkv\.(\d{1,20})\.(needs|follows)\.([^/]+)")
 
 
 class Table(Protocol):
-    """What these waits need of JobTable, which calls `tell` itself."""
+    """The part of JobTable that label waits use. It is a protocol because table.py imports this module."""
 
     kv: ClientOperations
     prefix: bytes
@@ -49,7 +49,10 @@ class Table(Protocol):
 
 
 def entry_for(labels: Mapping[str, object] | None) -> list[str]:
-    """What stands in `needs` or `follows` for the jobs with these labels; nothing without labels."""
+    """The label entry for `needs` or `follows` that stands for the jobs with these labels, as a list.
+
+    The list is empty if there are no labels.
+    """
     pairs = sorted(as_labels(labels).items())
     text = ",".join("=".join(quote(part, errors="surrogatepass") for part in pair) for pair in pairs)
     return [LABEL + text] if pairs else []
@@ -65,7 +68,10 @@ def labels_of(entry: str) -> dict[str, str]:
 
 
 class LabelWait(NamedTuple):
-    """The wait of one job. Its order number keeps it apart from an earlier job with the same id."""
+    """The wait of one job for a set of labels.
+
+    The order number distinguishes it from an earlier job with the same id.
+    """
 
     job_id: str
     order: int
@@ -85,7 +91,7 @@ class LabelWait(NamedTuple):
         return prefix + WAITING + self.name
 
     def entry_in(self, job: Job | None, entries: Iterable[str]) -> str:
-        """The entry of this wait among those of a job; "" if there is none."""
+        """Find the label entry of this wait among `entries`, which belong to `job`. Returns "" if there is none."""
         if job is None:
             return ""
         return next((each for each in entries if is_label_entry(each) and wait_of(job, each) == self), "")
@@ -104,7 +110,10 @@ def wait_named(key: KeyValue) -> LabelWait | None:
 
 
 async def register(table: Table, wait: LabelWait, awaited: Sequence[str]) -> None:
-    """Write the keys of the awaited jobs. If the waiting job is never written, each goes when its job succeeds."""
+    """Write the keys for the awaited jobs.
+
+    If the waiting job is never written, each key is deleted when its awaited job succeeds.
+    """
     prefixes = [wait.awaited_prefix(table.prefix)]
     if not wait.needs_success:
         prefixes.append(wait.followed_prefix(table.prefix))
@@ -118,7 +127,7 @@ async def register(table: Table, wait: LabelWait, awaited: Sequence[str]) -> Non
 
 
 async def awaited_ids(table: Table, wait: LabelWait) -> list[str]:
-    """The jobs that are still awaited."""
+    """The ids of the jobs that the wait is still waiting for."""
     return await _ids(table, wait.awaited_prefix(table.prefix))
 
 
@@ -128,13 +137,16 @@ async def _ids(table: Table, prefix: bytes) -> list[str]:
 
 
 async def follow_again(table: Table, job: Job) -> list[str]:
-    """The entries of `follows` with a job that was retried after its end. It registers such jobs of labels again."""
+    """Return the entries of `job.follows` that have to be awaited again, because a job was retried after its end.
+
+    Retried jobs that are followed by label are also registered again.
+    """
 
     async def unended(ids: Sequence[str]) -> list[str]:
         found: list[str] = []
         for first in range(0, len(ids), CHECKED_AT_ONCE):
             others = await table.find_all(ids[first : first + CHECKED_AT_ONCE])
-            # A later job with the same id is not the one that was followed, and may itself wait for this one.
+            # A later job with the same id is not the job that was followed, and may itself be waiting for `job`.
             found += [other.id for other in others if other and not other.has_ended and other.order < job.order]
         return found
 
@@ -148,11 +160,14 @@ async def follow_again(table: Table, job: Job) -> list[str]:
 
 
 async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -> bool:
-    """Tell a wait the state of an awaited job (None: it was removed). Returns whether it is not awaited any more."""
+    """Notify a wait of the state of an awaited job, which is None if that job was removed.
+
+    Returns whether the wait has stopped waiting for that job.
+    """
     prefix = wait.awaited_prefix(table.prefix)
     key, trigger = prefix + awaited.encode(), table.need_prefix(awaited) + wait.name
     if state is None and wait.needs_success:
-        # The key stays, so that the waiting job does not start after a retry either.
+        # A needed job was removed. Its key in `raftkv.awaited/` stays, so that a retry does not start the waiting job.
         while await table.kv.get_kv(key) is not None and (found := await _waiting(table, wait)) is not None:
             if await table.write(found[0], found[0].without_need(awaited, NO_WORKER), exists(key)) is not None:
                 break
@@ -160,7 +175,8 @@ async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -
         return False
     if state is not None and state not in ((SUCCEEDED,) if wait.needs_success else ENDED):
         return False
-    # The keys of the last job go together with the change of the waiting one, so that no failure comes between them.
+    # The keys of the last awaited job are deleted in the transaction that changes the waiting job (`_end`), so that a
+    # crash cannot separate the two steps. The keys of any other job are deleted here.
     is_last = [_is_empty(prefix, key), _is_empty(key + b"\0", prefix_range_end(prefix))]
     deletions = [Delete(key), Delete(trigger)]
     is_final = not wait.needs_success and state in (SUCCEEDED, None)
@@ -171,9 +187,9 @@ async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -
 
 
 async def check(table: Table, wait: LabelWait, start: bytes = b"", *, to_the_end: bool = True) -> bytes:
-    """Tell a wait of the jobs that have ended without telling it, from the key `start` on.
+    """Notify a wait of the awaited jobs that have ended without notifying it, beginning at the key `start`.
 
-    Unless `to_the_end`, it stops after a page without such a job. Returns the next `start`, or b"" at the end.
+    Without `to_the_end`, it stops after a page that has no such job. Returns the next `start`, or b"" at the end.
     """
     prefix = wait.awaited_prefix(table.prefix)
     while True:
@@ -190,13 +206,13 @@ async def check(table: Table, wait: LabelWait, start: bytes = b"", *, to_the_end
 
 
 async def keep_up(table: Table, wait: LabelWait, start: bytes, *, to_the_end: bool) -> bytes:
-    """As `check`, for the upkeep. It also deletes the keys of a job that will never wait again."""
+    """Like `check`, for the upkeep. It also deletes the keys of a wait whose job will never wait again."""
     (job,) = await table.find_all([wait.job_id])
     # A job that was cancelled waits again after a retry, so its keys are kept up to date.
     if job is not None and wait.entry_in(job, (*job.waits_for, *job.unmet)):
         return await check(table, wait, start, to_the_end=to_the_end)
     if job is not None and job.state != SUCCEEDED and wait.entry_in(job, job.follows):
-        return b""  # it may be retried together with the jobs that it has followed
+        return b""  # keep the keys: the job may be retried together with the jobs that it has followed
     prefixes = wait.awaited_prefix(table.prefix), wait.followed_prefix(table.prefix)
     is_same = ModRevision(table.job_key(wait.job_id)) == (job.revision if job else 0)
     deletions = [Delete(prefix, prefix_range_end(prefix)) for prefix in prefixes]
@@ -205,13 +221,16 @@ async def keep_up(table: Table, wait: LabelWait, start: bytes, *, to_the_end: bo
 
 
 async def _waiting(table: Table, wait: LabelWait) -> tuple[Job, str] | None:
-    """The job and the entry of this wait, if the job waits now."""
+    """The waiting job and its label entry for this wait. None if the job is not waiting for that entry now."""
     (job,) = await table.find_all([wait.job_id])
     return (job, entry) if job is not None and (entry := wait.entry_in(job, job.waits_for)) else None
 
 
 async def _end(table: Table, wait: LabelWait, is_over: Sequence[Compare], deletions: Sequence[Operation]) -> None:
-    """End the wait. A job that does not wait now, because it is being submitted or retried, calls `check` later."""
+    """End the wait, under the conditions `is_over`.
+
+    A job that is not waiting yet, because it is being submitted or retried, calls `check` itself later.
+    """
     while (found := await _waiting(table, wait)) is not None:
         job, entry = found
         note = f"all jobs with {entry.removeprefix(LABEL)} have {'succeeded' if wait.needs_success else 'ended'}"

@@ -1,12 +1,12 @@
-"""The leases that a job queue grants for itself: those of time limits and delays, and those that remove ended jobs.
+"""The leases that a job queue grants for itself: for time limits, for delays, and for the removal of ended jobs.
 
 The upkeep revokes such leases and attaches keys to them, often with more rights than the user who has written the
-queue's keys. A key must therefore prove that its lease is the queue's. Neither a number in a value nor the attachment
-of the key is proof: any user can write any number, and can attach a key to the lease of another user while that lease
-is empty.
+queue's keys. A key must therefore prove that its lease belongs to the queue. Neither a lease id in a value nor the
+attachment of the key proves that: any user can write any number, and can attach a key to another user's lease while
+that lease is empty.
 
 So the id of such a lease is a hash of the key that is attached to it and of the key's random value. A user cannot
-choose a key and a value that lead to the id of somebody else's lease.
+choose a key and a value that hash to the id of somebody else's lease.
 
 | key | is |
 |---|---|
@@ -31,14 +31,23 @@ from raftkv.client.sansio.txn import Get, ModRevision, Put, missing
 from raftkv.errors import LeaseExists, LeaseNotFound, RaftKVError
 
 KEEP_STEPS: Final = 32
-"""Each `keep` is rounded up to one of so many values per doubling, because a program may compute one for each job."""
+"""Each `keep` is rounded up to one of this many values per power of two.
+
+Without rounding, a program that computes a different `keep` for each job would need a lease for each.
+"""
 KEEP_S_MIN: Final = 0.001  # the unit of a TTL
 KEEP_WINDOWS: Final = 15
-"""Jobs that end within this part of their `keep` share a lease. With the rounding, they are at most a tenth late."""
+"""Jobs that end within 1/KEEP_WINDOWS of their `keep` share a lease.
+
+Together with the rounding, a job is removed at most a tenth of its `keep` late.
+"""
 JOBS_PER_LEASE: Final = 1_024
-"""The end of a lease is one command, for which all other requests wait. So it should not have many more jobs."""
+"""About how many jobs share one lease at most.
+
+The expiry of a lease is a single command that deletes all its keys, and all other requests wait for it.
+"""
 REUSED_S: Final = 1.0
-"""A client uses such a lease for so long without reading its keys again."""
+"""A client reuses a shared lease for at most this long without reading the lease's keys again."""
 
 
 class OwnLease(NamedTuple):
@@ -46,16 +55,19 @@ class OwnLease(NamedTuple):
 
     id: int
     put: Put
-    """Writes the key that proves whose lease it is."""
+    """The operation that writes the key which proves that the lease belongs to the queue."""
 
 
 async def grant_for(
     kv: ClientOperations, key: bytes, seconds: float, *, ends_work: bool = False, holds: bool = False
 ) -> OwnLease:
-    """Grant a lease for a key of a queue. `ends_work`, `holds`: see reserve.py. Raises the error of the grant."""
+    """Grant a lease whose id proves that it belongs to `key`.
+
+    `ends_work` and `holds` are explained in reserve.py. Raises the error of the grant.
+    """
     value = (nonce() + nonce()).encode()
     lease_id = _lease_id(key, value)
-    with suppress(LeaseExists):  # etcd answers so when the answer to the first attempt was lost
+    with suppress(LeaseExists):  # etcd raises this for a retry if the answer to the first try was lost
         await reserve.grant(kv, seconds, lease_id, ends_work=ends_work, holds=holds)
     return OwnLease(lease_id, Put(key, value, lease=lease_id))
 
@@ -68,23 +80,23 @@ def has_own_lease(entry: KeyValue) -> bool:
 def _lease_id(key: bytes, value: bytes) -> int:
     from hashlib import blake2b
 
-    # Other leases have ids that are hashes of names, too. `person` keeps these apart from them.
+    # The ids of some other leases are hashes of names too. `person` keeps these hashes distinct from those.
     digest = blake2b(b"%d %s%s" % (len(key), key, value), digest_size=8, person=b"raftkv queue").digest()
     return (int.from_bytes(digest) >> 1) or 1
 
 
 async def revoke_all(kv: ClientOperations, leases: Iterable[int]) -> int:
-    """Returns how many of them had not ended."""
+    """Revoke the leases, ignoring errors. Returns how many of them were revoked, and so had not expired yet."""
     revoked = 0
     for lease in leases:
-        with suppress(RaftKVError):  # it has ended, or ends by itself
+        with suppress(RaftKVError):  # the lease has expired, or will expire by itself
             await kv.lease_revoke(lease)
             revoked += 1
     return revoked
 
 
 async def remaining_s(kv: ClientOperations, lease: int) -> float | None:
-    """The time until a lease ends, rounded down. None if it has ended."""
+    """The seconds until a lease expires, rounded down. None if it has expired."""
     try:
         return (await kv.lease_ttl(lease)).remaining
     except LeaseNotFound:
@@ -92,14 +104,14 @@ async def remaining_s(kv: ClientOperations, lease: int) -> float | None:
 
 
 def rounded_keep_s(keep_s: float) -> float:
-    """The next of the times that have leases, because a cluster has a limited number of those."""
+    """Round a time up to the next step of KEEP_STEPS, because a cluster allows only a limited number of leases."""
     keep_s = max(keep_s, KEEP_S_MIN)
     step_s = 2.0 ** math.floor(math.log2(keep_s)) / KEEP_STEPS
     return math.ceil(keep_s / step_s) * step_s
 
 
 class _Reused(NamedTuple):
-    """A lease that was long enough for a `keep` at these times of the two clocks, and stays so for `spare_s`."""
+    """A cached lease. It was long enough for a `keep` at these times of the two clocks, and stays so for `spare_s`."""
 
     lease: int
     monotonic_s: float
@@ -120,15 +132,16 @@ class ExpiryLeases:
         return start + b"raftkv.lease", start + b"raftkv.window"
 
     async def get(self, keep_s: float, *, ends_work: bool = False, order: int = 0) -> int:
-        """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py.
+        """Return the id of a lease that expires after `keep_s` seconds, or a little later.
 
-        `order`: the order number of the job that is kept, if the lease is for one.
+        `ends_work` is explained in reserve.py. `order` is the order number of the job to be kept, if the lease is for a
+        job.
         """
-        # No client knows how many jobs a lease has. The order numbers count the jobs of all clients without a request.
+        # No client knows how many jobs a lease has. But order numbers count the jobs of all clients, without a request.
         if order and not order % JOBS_PER_LEASE:
             await self.retire(keep_s)
         keep_s, monotonic_s, time_s = rounded_keep_s(keep_s), monotonic(), time()
-        # The monotonic clock stands still while a machine is suspended, and the other one can be set back.
+        # Use both clocks: the monotonic clock stops while a machine is suspended, and the wall clock can be set back.
         self._reused = {
             kept_s: reused
             for kept_s, reused in list(self._reused.items())
@@ -144,6 +157,7 @@ class ExpiryLeases:
         return lease
 
     async def _current(self, keep_s: float, ends_work: bool) -> int:
+        """Return the shared lease for `keep_s`. If its window has closed, grant a new lease and a new window."""
         kv, (lease_key, window_key) = self._kv, self._keys(keep_s)
         while True:
             shared, windows = await read(kv, Get(lease_key), Get(window_key))
@@ -158,7 +172,7 @@ class ExpiryLeases:
             await revoke_all(kv, [window.id, lease.id])
 
     async def retire(self, keep_s: float) -> None:
-        """The current lease is full or has ended: the next `get` grants another one."""
+        """Stop using the current lease, because it is full or has expired. The next `get` grants a new lease."""
         keep_s = rounded_keep_s(keep_s)
         self._reused.pop(keep_s, None)
         await self._kv.delete(self._keys(keep_s)[1])

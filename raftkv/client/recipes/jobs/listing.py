@@ -1,14 +1,14 @@
-"""Lists of jobs that cost what they return.
+"""Lists jobs at a cost that depends on the size of the result, and not on the size of the queue.
 
-Each state but "succeeded" has an index (keys.py, state_index.py). The first of all jobs, and of those that have
-succeeded, are read in the order in which their documents were created, which the members keep.
+Each state except "succeeded" has an index (keys.py, state_index.py). Without an index, the first jobs are read in the
+order in which their documents were created, which the members maintain.
 
-Older clients change jobs without the index by state, so a listing corrects it in both directions:
-- An entry can be missing. `NAME/is/indexed` has a checkpoint: each job that was last written up to that revision has
-  its entry. A listing also takes the documents without the mark that were written since.
+Older clients change jobs without updating the index by state, so a listing corrects the index in both directions:
+- An entry can be missing. `NAME/is/indexed` holds a checkpoint: each job that was last written up to that revision has
+  its entry. A listing also reads the documents that were written since and lack the mark (state_index.py).
 - An entry can be stale. A listing checks each entry against the job's document.
 
-So a listing is right with only the right to read. If it may write, it stores its corrections and a new checkpoint.
+So a listing is correct with read permission alone. If it may write, it stores its corrections and a new checkpoint.
 """
 
 import re
@@ -43,22 +43,25 @@ from raftkv.wire.commands import Command, prefix_range_end
 
 CHECKPOINT_KEY: Final = b"is/indexed"
 SMALL_QUEUE_JOBS: Final = 200
-"""A queue with up to so many jobs needs no checkpoint, because all its documents are read quickly."""
+"""A queue with up to this many jobs needs no checkpoint, because reading all its documents is fast."""
 CHECKPOINT_REVISIONS: Final = 100
 CHECKPOINT_S: Final = 2.0
-"""A listing stores a checkpoint if the last one is older than this many revisions or seconds."""
+"""A listing stores a checkpoint if the last one is older than CHECKPOINT_REVISIONS revisions or this many seconds."""
 UPKEEP_INTERVAL_S: Final = 10.0
 IDLE_UPKEEP_INTERVAL_S: Final = 600.0
 """In a queue without work, the checkpoint only has to stay within the history that the cluster keeps."""
 UPKEEP_REST: Final = 50
-"""The next upkeep waits this many times as long as the last one took: etcd and older members read all jobs for it."""
+"""The next upkeep waits this many times as long as the last one took, because etcd and older members scan all jobs."""
 UPKEEP_PAGES_MAX: Final = 2
-"""A worker has jobs to claim. It leaves a larger backlog to the next listing."""
+"""The most pages that a worker reads in its upkeep, because it has jobs to claim.
+
+A larger backlog is left to the next listing.
+"""
 SCAN_S_PER_JOB: Final = 50e-6
-"""Added to the timeout of a read for which the member may have to go through all jobs."""
+"""Seconds per job that are added to the timeout of a read for which the member may have to scan all jobs."""
 SCANNED_JOBS_MAX: Final = 10_000_000
 PAGE_JOBS: Final = 1_000
-"""The most that a member answers from its order of creation. A batch of new jobs has to be smaller."""
+"""The largest page that a member serves in order of creation without sorting. A batch of new jobs must be smaller."""
 OVERLAP_JOBS: Final = 64
 ENTRIES_PER_WRITE: Final = 100
 WINDOW_ENTRIES: Final = 128
@@ -73,9 +76,9 @@ class Checkpoint(NamedTuple):
     revision: Revision = 0
     time_s: int = 0
     rest_s: int = 0
-    """For so long the upkeep leaves it as it is."""
+    """The upkeep leaves the checkpoint alone for this many seconds."""
     mod_revision: Revision | None = 0
-    """That of its key. None if another program has a key of this name."""
+    """The mod revision of the checkpoint's key. None if another program uses that key."""
 
     @property
     def age_s(self) -> float:
@@ -99,16 +102,19 @@ class Snapshot(NamedTuple):
 
     revision: Revision
     jobs: int
-    """Exact for a small queue. Otherwise it is the number of all jobs that were ever submitted, for timeouts."""
+    """The number of jobs, for timeouts. It is exact for a small queue, and otherwise counts all jobs ever submitted."""
     checkpoint: Checkpoint
     missing: Sequence[bytes] = ()
-    """The entries of the jobs that older clients have written since the checkpoint, sorted. Some may exist."""
+    """The sorted entry keys of the jobs that older clients have written since the checkpoint.
+
+    Some may exist already.
+    """
     has_unmarked: bool = False
     """Whether older clients have written any job since the checkpoint."""
 
 
 class Listing:
-    """The lists of one queue. Without `may_write` it stores no corrections."""
+    """Lists the jobs of one queue. Without `may_write` it stores no corrections."""
 
     def __init__(self, table: JobTable, *, may_write: bool = True) -> None:
         self._table = table
@@ -119,7 +125,10 @@ class Listing:
     async def scan(
         self, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None
     ) -> AsyncIterator[Job]:
-        """The jobs in `state` with `labels` and of `owner`, at one revision. In their order for INDEXED_STATES."""
+        """Yield the jobs that match `state`, `labels` and `owner`, all read at one revision.
+
+        For INDEXED_STATES they come in the order of submission.
+        """
         async for jobs in self._pages(state):
             for job in jobs:
                 if job is not None and not job_model.is_filtered(job, state, labels, owner):
@@ -128,7 +137,7 @@ class Listing:
     async def first(
         self, state: str | None, labels: Mapping[str, str] | None, limit: int, owner: str | None = None
     ) -> list[Job]:
-        """The first `limit` of these jobs (0: all), in the order of submission."""
+        """The first `limit` matching jobs (0 means all), in the order of submission."""
         if limit and state == QUEUED:
             return await self._first_queued(labels, owner, limit)
         is_unindexed = state != RUNNING and state not in INDEXED_STATES
@@ -144,7 +153,7 @@ class Listing:
         return _earliest(found, limit or len(found))
 
     async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
-        """All jobs, or only those in `state` if that has an index."""
+        """Yield pages of jobs: only those in `state` if that state has an index, and otherwise all jobs."""
         table = self._table
         if state in INDEXED_STATES:
             snapshot = await self.snapshot()
@@ -161,7 +170,7 @@ class Listing:
                     ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
                 else:
                     ids = [name.decode(errors="replace") for name in names]
-                for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
+                for first in range(0, len(ids), DOCUMENTS_READ):  # a few at a time, because documents can be large
                     yield await table.find_all(ids[first : first + DOCUMENTS_READ], revision)
         else:
             async for documents in pages(table.kv, self._documents):
@@ -173,11 +182,14 @@ class Listing:
     # Queued jobs.
 
     async def _first_queued(self, labels: Mapping[str, str] | None, owner: str | None, limit: int) -> list[Job]:
-        """The index is grouped by priority. The earliest jobs are among the first of each group."""
+        """The earliest queued jobs.
+
+        The index is grouped by priority, so they are among the first jobs of each group.
+        """
         table, revision = self._table, await self._revision()
         prefix, start = table.prefix + b"q/", b""
         found: list[Job] = []
-        taken: dict[bytes, int] = {}  # by group
+        taken: dict[bytes, int] = {}  # how many jobs were taken from each priority
         while True:
             (entries,) = await read(
                 table.kv, page(prefix, start=start, limit=WINDOW_ENTRIES, keys_only=True, revision=revision)
@@ -203,18 +215,18 @@ class Listing:
     async def _first_created(
         self, state: str | None, labels: Mapping[str, str] | None, owner: str | None, limit: int
     ) -> list[Job] | None:
-        """The first jobs, found by the create revisions of their documents. None if it is better to read all jobs.
+        """Find the first jobs by the create revisions of their documents. Returns None if reading all jobs is cheaper.
 
-        The jobs of a batch have one create revision, so only complete revisions count. Submissions that overlap in time
-        can be stored in another order than that of their numbers. So this goes on until OVERLAP_JOBS further jobs all
-        have later numbers.
+        The jobs of a batch share a create revision, so only revisions that were read completely count. Concurrent
+        submissions can be stored in a different order than their order numbers. So the search continues until
+        OVERLAP_JOBS further jobs all have later numbers.
         """
         table = self._table
         (counted,) = await read(table.kv, Range(prefix=self._documents, count_only=True))
         found: list[Job] = []
         start: Revision = 0
         page_jobs, documents_read = min(limit + 2 * OVERLAP_JOBS, PAGE_JOBS), 0
-        # etcd sorts all jobs for each page, so a filter that few jobs pass must not take many pages.
+        # etcd sorts all jobs for each page, so give up if a filter that matches few jobs would take many pages.
         while max(documents_read, limit) <= max(2 * PAGE_JOBS, counted.count // 8):
             wanted = range_(prefix=self._documents, limit=page_jobs, sort_by="create", counted=False, min_create=start)
             documents = await self._read_slowly(wanted, counted.count)
@@ -227,7 +239,7 @@ class Listing:
             if len(found) == limit and all(order_of(kv) > found[-1].order for kv in further):
                 return found
             if not complete and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
-                break  # no answer can hold this revision
+                break  # this revision has more jobs than one answer can hold
             start, documents_read, page_jobs = last, documents_read + len(complete), PAGE_JOBS
         return None
 
@@ -240,14 +252,17 @@ class Listing:
         owner: str | None,
         limit: int,
     ) -> list[Job]:
-        """The first `limit` of `found` and of the wanted jobs in `documents`. Decodes no more of them than it needs."""
+        """The first `limit` jobs among `found` and the matching jobs in `documents`.
+
+        It decodes only as many documents as it needs.
+        """
         candidates = sorted((kv for kv in documents if state is None or state.encode() in kv.value), key=order_of)
         jobs = (job for kv in candidates for job in _matching([self._table.job_of(kv)], state, labels, owner))
-        # A job that was removed and submitted again between two pages is there twice.
+        # A job that was removed and submitted again between two pages appears twice, so deduplicate by id.
         return _earliest({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)
 
     async def _read_slowly(self, command: Command, jobs: int) -> RangeResult:
-        """One answer to a range for which the member may have to go through all jobs."""
+        """Read a range with a longer timeout, because the member may have to scan all jobs."""
         kv = self._table.kv
         return range_result(await kv._read(command, False, kv._timeout_s + jobs * SCAN_S_PER_JOB))
 
@@ -260,7 +275,8 @@ class Listing:
         return snapshot
 
     async def _read_checkpoint(self) -> Snapshot:
-        # The jobs are not counted: each member would go through all of them when it is first asked, as a new leader is.
+        # The jobs are not counted. A member scans all of them the first time that it is asked, as after a change of
+        # leader.
         prefix, some = self._table.prefix, page(self._documents, limit=SMALL_QUEUE_JOBS + 1, keys_only=True)
         done = await self._table.kv.txn().then(Get(prefix + CHECKPOINT_KEY), Get(prefix + b"n"), some).commit()
         checkpoint, counter, documents = ranges_of(done)
@@ -306,37 +322,47 @@ class Listing:
             await self._write_checkpoint(snapshot, last.rest_s)
 
     async def keep_up(self, *, is_idle: bool) -> None:
-        """For the upkeep: advance the checkpoint now and then, because those who list may not be allowed to."""
+        """Advance the checkpoint from time to time.
+
+        The upkeep does this because users who list may not be allowed to.
+        """
         started = monotonic()
         interval_s = IDLE_UPKEEP_INTERVAL_S if is_idle else UPKEEP_INTERVAL_S
         if started - self._last_upkeep < interval_s:
             return
         self._last_upkeep = started
-        with suppress(RaftKVError):  # listings are right without it
+        with suppress(RaftKVError):  # listings are correct without a new checkpoint
             snapshot = await self._read_checkpoint()
             if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < max(interval_s, snapshot.checkpoint.rest_s):
                 return
-            # The changes can take long to read, as after the expiry of many jobs. If other workers began meanwhile,
-            # all would get slower, and none might finish. So this one first stores that the others are to rest.
+            # Reading the changes can take long, for example after many jobs have expired. If other workers began the
+            # same read meanwhile, all would slow down, and none might finish. So this worker first stores a rest time
+            # for them.
             unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
             taken = await self._write_checkpoint(unchanged, round(snapshot.jobs * SCAN_S_PER_JOB))
             if not taken:
                 return
             snapshot = snapshot._replace(revision=taken, checkpoint=snapshot.checkpoint._replace(mod_revision=taken))
-            # After too many changes only the time is stored, so that other workers do not try it at once.
+            # If there are too many changes, only the time is stored, so that other workers do not try again at once.
             unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
             snapshot = await self._with_changes(snapshot, UPKEEP_PAGES_MAX) or unchanged
             await self._write_checkpoint(snapshot, round(UPKEEP_REST * (monotonic() - started)))
 
     def _is_behind(self, snapshot: Snapshot) -> bool:
-        """Whether this client can and should write a checkpoint. The write of the last one is no reason for another."""
+        """Whether this client can and should write a checkpoint.
+
+        It should not if nothing was written since the last checkpoint except that checkpoint itself.
+        """
         last = snapshot.checkpoint
         if not self._may_write or last.mod_revision is None or snapshot.jobs <= SMALL_QUEUE_JOBS:
             return False
         return not last.revision + 1 == last.mod_revision == snapshot.revision
 
     async def _write_checkpoint(self, snapshot: Snapshot, rest_s: int) -> Revision:
-        """Returns the revision of the write, or 0 if it was refused or another client has written one meanwhile."""
+        """Write the missing entries, and then the checkpoint.
+
+        Returns the revision of the write, or 0 if it was refused or another client has written a checkpoint meanwhile.
+        """
         kv, key = self._table.kv, self._table.prefix + CHECKPOINT_KEY
         value = b"raftkv job index up to %d at %d for %d" % (snapshot.revision, time(), rest_s)
         try:
@@ -352,11 +378,11 @@ class Listing:
         return done.revision if done.succeeded else 0
 
     def _on_write_error(self, error: RaftKVError) -> None:
-        """No listing fails because it cannot store a correction, as above the quota. A denied write is not repeated."""
+        """Ignore the error of a correction, which must not fail a listing. After PermissionDenied, stop writing."""
         self._may_write &= not isinstance(error, PermissionDenied)
 
     async def _oldest_entries(self, snapshot: Snapshot, state: str) -> AsyncIterator[list[bytes]]:
-        """The keys of the entries of a state, with the missing ones, in the order of submission."""
+        """Yield the entry keys of a state, including the missing ones, in the order of submission."""
         prefix = entries_prefix(self._table.prefix, state)
         start = prefix
         while True:
@@ -369,9 +395,10 @@ class Listing:
             start = end
 
     async def newest_entries(self, snapshot: Snapshot, state: str, before: int = 0) -> AsyncIterator[list[bytes]]:
-        """As `_oldest_entries`, in reverse, and only of jobs with an order number below `before` (0: all).
+        """Like `_oldest_entries`, in reverse, and only for jobs with an order number below `before` (0 means all).
 
-        A member sorts a whole range to reverse it. So this reads windows of order numbers, each in ascending order.
+        A member has to sort a whole range to reverse it. So this reads windows of order numbers, each in ascending
+        order.
         """
         table = self._table
         prefix = entries_prefix(table.prefix, state)
@@ -398,18 +425,18 @@ class Listing:
                 width *= 4 if entries.kvs else 32
 
     async def jobs_of_entries(self, snapshot: Snapshot, state: str, keys: Sequence[bytes]) -> AsyncIterator[list[Job]]:
-        """The jobs that these entries stand for, a few at a time. Stale entries are left out, and deleted."""
+        """Yield the jobs of these entries, a few at a time. Stale entries are left out and deleted."""
         table = self._table
         name_start = len(entries_prefix(table.prefix, state))
         named = [(key, job_id) for key in keys if (job_id := id_of_entry(key[name_start:]))]
-        for first in range(0, len(named), DOCUMENTS_READ):  # each may be large
+        for first in range(0, len(named), DOCUMENTS_READ):  # a few at a time, because documents can be large
             part = named[first : first + DOCUMENTS_READ]
             jobs = await table.find_all([job_id for _, job_id in part], snapshot.revision)
             current, deletions = [], []
             for (key, job_id), job in zip(part, jobs, strict=True):
                 if job is not None and entry_key(table.prefix, job) == key:
                     current.append(job)
-                else:  # the entry may be needed again if the job has changed since
+                else:  # stale; delete it only if the job is unchanged, or it may be valid again
                     is_same = ModRevision(table.job_key(job_id)) == (job.revision if job else 0)
                     deletions.append(table.kv.txn().if_(is_same, Value(key) == ENTRY_VALUE).then(Delete(key)))
             if deletions and self._may_write:
@@ -440,12 +467,16 @@ class Listing:
 
 
 def _may_lack_entry(document: KeyValue) -> bool:
-    """Most jobs have succeeded and need not be decoded. Only the number of workers follows the state in a document."""
+    """Whether a document may lack its index entry, decided without decoding it.
+
+    Most jobs have succeeded, and need no entry. The state is near the end of a document, because only the number of
+    workers follows it.
+    """
     return not is_marked(document.value) and b'"state": "succeeded", "workers": ' not in document.value[-60:]
 
 
 def order_of(document: KeyValue) -> float:
-    """The order number of a job, without decoding it. Another key sorts last."""
+    """The order number of a job, if possible without decoding its document. A key that holds no job sorts last."""
     if found := _ORDER.search(document.value):
         return int(found[1])
     job = job_model.find_job(document)

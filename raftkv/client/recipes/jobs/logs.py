@@ -1,4 +1,4 @@
-"""Where the output of a job's attempts is, and its last lines after a failure: the entries of `Job.logs`."""
+"""Maintains `Job.logs`: where the output of each attempt is stored, and its last lines after a failure."""
 
 from dataclasses import replace
 from typing import Any, Final
@@ -11,15 +11,15 @@ from raftkv.errors import NoSpace
 
 LOGS_MAX: Final = 32
 TAILS_MAX: Final = 2
-"""Only so many entries keep their last lines, because each change of the job writes all of them."""
+"""Only this many entries keep their last lines, because each change of the job writes all entries again."""
 TAIL_BYTES_MAX: Final = 3 * KIB
 
 
 async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines: str = "", problem: str = "") -> None:
-    """Add the entry of a claim to its job, or replace it. `problem`: why output is missing in the file.
+    """Add the log entry of a claim to its job, or replace the entry.
 
-    It is repeated through an outage while the claim is valid. Raises FencingTokenStale, JobNotFound, NoSpace, and
-    InvalidRequest if the job would become too large.
+    `problem` says why output is missing from the file. The write is retried through an outage while the claim is valid.
+    Raises FencingTokenStale, JobNotFound, NoSpace, and InvalidRequest if the job would become too large.
     """
     entry: dict[str, Any] = {
         "attempt": claim.job.attempt,
@@ -41,7 +41,8 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
             job, changed = attempt.job, with_log(attempt.job, entry)
             try:  # the last lines belong to the end of the attempt, so they may use the reserve of a full cluster
                 written = await table.write(job, changed, is_claim(attempt.claim), ends_claim=bool(last_lines))
-            except NoSpace as refusal:  # a wait for space would hold up the report, which needs none
+            except NoSpace as refusal:
+                # Raised below, without a retry: waiting for space would delay the final report, which needs no space.
                 refusals.append(refusal)
                 return job
             if written is not None:
@@ -53,9 +54,10 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
 
 
 async def store_late_lines(claim: AsyncJobClaim, machine: str, path: str, last_lines: str) -> Job:
-    """Add the last lines to the entry of a claim that may be lost, as after a cancel or a limit. Returns the job.
+    """Add the last lines to the log entry of a claim that may be lost, as after a cancel or a limit.
 
-    The entry stands in for the claim: its path has the token, so no other job with this id has it. Raises RaftKVError.
+    The entry replaces the check of the claim: its path contains the token, so no other job with this id has that entry.
+    Returns the job. Raises RaftKVError.
     """
     own = shortened(machine, NAME_BYTES_MAX), shortened(path, TEXT_BYTES_MAX)
 
@@ -79,7 +81,7 @@ def _tail(lines: str) -> str:
 
 
 def with_log(job: Job, entry: dict[str, Any]) -> Job:
-    """The job with this entry as its last one, and without the oldest ones if they are too many."""
+    """Return the job with `entry` as its last log entry. The oldest entries are dropped if there are too many."""
     others = [old for old in job.logs if (old["machine"], old["path"]) != (entry["machine"], entry["path"])]
     return _with_logs(job, [dict(each) for each in (*others, entry)][-LOGS_MAX:])
 

@@ -1,4 +1,4 @@
-"""Finds the queues of a machine, for those who drain it. Each queue knows only its own workers."""
+"""Finds the queues that a machine works for, in order to drain it. Each queue knows only its own workers."""
 
 from contextlib import suppress
 from typing import NamedTuple
@@ -18,10 +18,10 @@ class QueueMachines(NamedTuple):
     """The names of the machines that one queue knows."""
 
     working: set[str]
-    """They have a worker."""
+    """The machines that have a worker."""
     drained: set[str]
     failing: set[str]
-    """Failures are counted for them."""
+    """The machines for which failures are counted."""
 
     @property
     def known(self) -> set[str]:
@@ -29,7 +29,7 @@ class QueueMachines(NamedTuple):
 
 
 async def machines_of(kv: ClientOperations, prefix: bytes) -> QueueMachines:
-    """Those of the queue with this prefix."""
+    """Read the machines of the queue with this prefix."""
     table, counts = JobTable(kv, prefix), prefix + b"f/"
     failing = [entry.key async for found in pages(kv, counts) for entry in found if failures_in(entry)]
     return QueueMachines(
@@ -40,9 +40,12 @@ async def machines_of(kv: ClientOperations, prefix: bytes) -> QueueMachines:
 
 
 async def machines_by_queue(kv: ClientOperations) -> dict[bytes, QueueMachines]:
-    """By prefix, for all queues with a job or a machine that the user may read. Raises as `find_prefixes`."""
+    """Read the machines of every queue that the user may read and that has a job or a machine.
+
+    Returns them by the queue's prefix. Raises the errors of `find_prefixes`.
+    """
     found = {}
-    # The first job and the first drain write the wake-up key. Before them, a queue has only workers.
+    # The first job or drain writes the wake-up key. Until then, a queue can be found only by its workers (`v/`).
     for prefix in sorted({*await find_prefixes(kv, WAKE_UP_KEY), *await find_prefixes(kv, b"v/")}):
         with suppress(PermissionDenied):
             machines = await machines_of(kv, prefix)

@@ -1,11 +1,11 @@
 """The index by needs: `is/needing/DEMAND/PRIORITY/ORDER/ID` for each queued job with resources. kinds.py reads it.
 
-`q/` stays the truth. Jobs without resources have no entry here, so they cost no further write. Clients up to version
-0.3.1 neither write nor delete entries. So the checkpoint `is/scanned` says where the jobs without an entry are: those
-that were queued up to its revision lie within its spans of `q/`.
+`q/` remains authoritative. Jobs without resources have no index entry, so they cost no extra write. Clients up to
+version 0.3.1 neither write nor delete index entries. So the checkpoint `is/scanned` says where the jobs without an
+entry are: all that were queued up to the checkpoint's revision lie within its spans of `q/`.
 
-A checkpoint stays true for ever, because an entry here is deleted only with or after that of `q/`. A newer one only
-saves work.
+A checkpoint stays valid forever, because an index entry is never deleted before the job's entry in `q/`. A newer
+checkpoint only saves work.
 """
 
 import re
@@ -23,7 +23,7 @@ ENTRIES: Final = b"is/needing/"
 CHECKPOINT_KEY: Final = b"is/scanned"
 SPANS_MAX: Final = 128
 SPAN_GAP: Final = 32
-"""Spans that are closer become one, because a read of the few entries between them costs less than a request."""
+"""Spans that are this close are merged, because reading the few entries between them costs less than a request."""
 
 _ORDERS: Final = 10**20
 _ENTRY_VALUE: Final = b"raftkv job needs "
@@ -35,12 +35,12 @@ def kind_prefix(prefix: bytes, demand: int) -> bytes:
 
 
 def entry_put(prefix: bytes, name: bytes, index_workers: int) -> Put:
-    """The entry of the job that has this name and this value in `q/`."""
+    """The operation that writes the index entry for the job with this name and this value in `q/`."""
     return Put(kind_prefix(prefix, index_workers // DEMAND) + name, _ENTRY_VALUE + b"%d" % index_workers)
 
 
 def queue_entry_of(prefix: bytes, entry: KeyValue) -> KeyValue | None:
-    """The key and the value in `q/` that an entry stands for. None for a key of another program."""
+    """The key and the value in `q/` that an index entry stands for. None for a key of another program."""
     value = entry.value.removeprefix(_ENTRY_VALUE)
     if value == entry.value or not value.isdigit() or len(value) > 30:
         return None
@@ -51,7 +51,7 @@ def queue_entry_of(prefix: bytes, entry: KeyValue) -> KeyValue | None:
 
 
 def needs_changes(prefix: bytes, old: Job | None, new: Job) -> Sequence[Operation]:
-    """What a change of a job does to this index."""
+    """The operations that update this index when a job changes."""
     if not (new.resources or new.max_failures):
         return ()
     before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
@@ -63,7 +63,7 @@ def needs_changes(prefix: bytes, old: Job | None, new: Job) -> Sequence[Operatio
     return [*operations, entry_put(prefix, after, index_workers)] if after else operations
 
 
-# A position is a place in `q/` as one number, so that the distance of two places is known.
+# A position encodes a place in `q/` (priority and order) as one number, so that distances can be computed.
 
 
 def position_of(name: bytes) -> int:
@@ -77,19 +77,19 @@ def with_order(position: int, order: int) -> int:
 
 
 def name_at(position: int) -> bytes:
-    """What the names at a position begin with."""
+    """The prefix of the names in `q/` at a position."""
     return b"%010d/%020d/" % divmod(position, _ORDERS)
 
 
 class Span(NamedTuple):
-    """The positions from `start` up to, but without, `end`."""
+    """The half-open range of positions [start, end)."""
 
     start: int
     end: int
 
 
 def joined(spans: Iterable[Span]) -> list[Span]:
-    """At most SPANS_MAX sorted spans that cover these. The smallest gaps are closed first."""
+    """Merge spans into at most SPANS_MAX sorted spans that cover them all. The smallest gaps are closed first."""
     apart: list[Span] = []
     for span in sorted(spans):
         if apart and span.start <= apart[-1].end + SPAN_GAP:
@@ -110,13 +110,13 @@ class Checkpoint(NamedTuple):
     spans: Sequence[Span] = ()
 
     def pack(self) -> bytes:
-        """The value of its key. That of a later revision sorts later."""
+        """Encode the checkpoint. The value of a checkpoint with a later revision sorts later."""
         spans = b"".join(b" %d+%d" % (start, end - start) for start, end in self.spans)
         return b"raftkv jobs up to %019d are indexed or in%s" % (self.revision, spans)
 
 
 def unpack_checkpoint(stored: KeyValue) -> Checkpoint | None:
-    """None if the key holds something else."""
+    """Decode a checkpoint. Returns None if the key holds something else."""
     found = _CHECKPOINT.fullmatch(stored.value)
     if found is None:
         return None

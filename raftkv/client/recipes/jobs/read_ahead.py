@@ -1,12 +1,12 @@
-"""Which jobs a worker with several slots claims in its next batch (batching.py).
+"""Chooses the jobs that a worker with several slots claims in its next batch (batching.py).
 
-Each request of the worker is one step of a pipeline: it claims the jobs whose documents the request before has read,
-and it reads the documents of the next entries. It reads more entries when those that it knows run out or are outdated.
-Only jobs of one priority for which `starts_in_batch` holds pass through it. It ends at any other job, and after a few
-seconds. Then claiming.py reads the queue and decides again.
+Each request is one step of a pipeline: it claims the jobs whose documents the previous request has read, and reads the
+documents of the next entries. It also reads more entries when the known ones run out or are stale. The pipeline takes
+only jobs of one priority for which `starts_in_batch` holds. It ends at any other job, and after a few seconds. Then
+claiming.py reads the queue and decides again.
 
-Workers that compete divide the jobs by their order numbers into partitions. A worker that loses much of a batch draws
-another partition, so they soon have different ones. It takes jobs of other partitions when its own has too few.
+Competing workers divide the jobs into partitions by order number. A worker that loses much of a batch picks a random
+new partition, so workers soon have different ones. It uses other partitions when its own has too few jobs.
 """
 
 from itertools import filterfalse, islice
@@ -26,14 +26,14 @@ from raftkv.common.units import Revision
 from raftkv.wire.commands import COMPARE_CREATE, LESS
 
 TEXT_LENGTH_MAX: Final = 4096
-"""Of the payload and the result of a plain job. A batch of larger ones could exceed the limit of a request."""
+"""The longest payload plus result of a plain job. A batch of larger jobs could exceed the size limit of a request."""
 PARTITIONS_MAX: Final = 64
 BATCHES_BEFORE_MERGE: Final = 128
-"""After so many batches without a loss, the other workers may have gone."""
+"""After this many batches without a loss, the other workers may have gone, so the number of partitions is halved."""
 BATCHES_IN_PIPELINE: Final = 3
-"""After so many batches, a draw of the partition has had its effect."""
+"""The depth of the pipeline: a change of partition takes effect after this many batches."""
 BATCHES_IN_VIEW: Final = 6
-"""How far a worker looks into each partition. This bounds how many later jobs can overtake a job."""
+"""How many batches ahead a worker reads in each partition. This bounds how many later jobs can overtake a job."""
 
 
 def is_plain(job: Job) -> bool:
@@ -47,18 +47,18 @@ def _is_small(job: Job) -> bool:
 
 def starts_in_batch(job: Job) -> bool:
     """Whether any worker may start this queued job without a further check."""
-    # A run limit only adds the grant of its timer before the batch, so such a job keeps its place among the others.
+    # A job with a run limit qualifies: it only needs a lease for its timer before the batch, so it keeps its place.
     return _is_small(job) and job.index_workers == 1 and not (job.failed_on or job.has_run)
 
 
 class Partition:
-    """The jobs that a worker prefers: those whose order number, divided by `count`, leaves its own remainder."""
+    """The jobs that a worker prefers: those whose order number modulo `count` equals the worker's remainder."""
 
     def __init__(self) -> None:
         self.count = 1
         self._remainder = 0
         self._draws = 0
-        """How often it was drawn since the last batch that was not lost."""
+        """Counts the lost batches, each of which may pick a new partition. A run of won batches resets it."""
         self._batches_won = 0
 
     def has(self, entry: bytes) -> bool:
@@ -68,8 +68,9 @@ class Partition:
         return job.order % self.count == self._remainder
 
     def on_batch(self, tried: int, claimed: int) -> None:
-        """So many jobs of this partition were tried, and so many of them were claimed."""
-        # A worker with twice as many partitions takes half of the jobs, which has to count as a loss.
+        """Record that `claimed` of `tried` jobs of this partition were won, and change the partition after a loss."""
+        # A competitor with twice as many partitions takes half of this worker's jobs. That must count as a loss, so the
+        # threshold is three quarters.
         if 4 * claimed >= 3 * tried:
             self._batches_won += 1
             if self._batches_won > BATCHES_IN_PIPELINE:
@@ -81,19 +82,22 @@ class Partition:
         self._batches_won = 0
         self._draws += 1
         if self._draws % 2 == 0 and self.count > 1:
-            return  # this batch was chosen before the last draw
+            return  # this batch was chosen before the last change of partition
         if self.count == 1 or self._draws > 2 * BATCHES_IN_PIPELINE:  # no free partition was found
             self.count, self._draws = min(2 * self.count, PARTITIONS_MAX), 1
         self._remainder = random_below(self.count)
 
 
 class ReadAhead:
-    """The pipeline, from one read of the queue on."""
+    """The state of the pipeline. It begins with one read of the queue."""
 
     def __init__(
         self, table: JobTable, lease: LeaseHandle, partition: Partition, queued: Sequence[KeyValue], revision: Revision
     ) -> None:
-        """`queued`: the first entries that this worker may claim at `revision`. `lease`: that for the claims."""
+        """`queued` has the first entries that this worker may claim at `revision`.
+
+        `lease` is the lease of the claims.
+        """
         self._table = table
         self.lease = lease
         self._partition = partition
@@ -104,16 +108,19 @@ class ReadAhead:
         self._deadline = Deadline(UPKEEP_S)
         self._jobs: list[Job] = []
         self._taken: set[bytes] = set()
-        """The entries whose documents were read. One that could not be claimed is not tried again."""
+        """The entries whose documents were read. An entry that could not be claimed is not tried again."""
         self._entries = self._plain_entries(queued)
         self._reads_entries = len(self._entries) == len(queued)
-        """False if a job of another kind or priority is in sight. Then the pipeline ends before that job."""
+        """Whether more entries may be read.
+
+        False if a job of another kind or priority was seen. The pipeline then ends before that job.
+        """
         self._awaits_entries = False
-        """Whether the last of the latest `reads` is one of entries."""
+        """Whether the last operation of the latest `reads` is a read of entries."""
         self._is_outdated = False
         """Whether another worker has taken one of the jobs since the entries were read."""
         self._is_blocked = False
-        """Whether the job behind `_jobs` is not plain. No later job may overtake it."""
+        """Whether the next job after `_jobs` cannot start in this pipeline. No later job may overtake it."""
 
     @property
     def has_ended(self) -> bool:
@@ -121,7 +128,7 @@ class ReadAhead:
 
     @property
     def conditions(self) -> list[Compare]:
-        """The queue is not paused, and no job of a higher priority was queued since it was read."""
+        """The conditions that the queue is not paused, and no job of a higher priority was queued since the read."""
         is_first = Compare([LESS, COMPARE_CREATE, self._queue, self._revision + 1, self._priority])
         return [missing(self._table.paused_key), is_first]
 
@@ -135,13 +142,14 @@ class ReadAhead:
         return taken
 
     def reads(self, batch_size: int) -> list[Operation]:
-        """The reads after which a whole batch is ready again. Pass their answers to `on_answers`."""
+        """Return the reads that make a full batch ready again. Pass their answers to `on_answers`."""
         wanted = batch_size - len(self._jobs)
         if self._is_blocked or wanted <= 0:
             return []
         own = list(islice(filter(self._partition.has, self._entries), wanted + batch_size))
         chosen = own[:wanted]
-        # The entries with which the pipeline begins may be too few to show that the own partition is short of jobs.
+        # Fill up from other partitions, but not in the first step if more entries can be read: the initial entries may
+        # be too few to show that this worker's partition is short of jobs.
         if len(chosen) < wanted and (self._taken or not chosen or not self._reads_entries):
             chosen += islice(filterfalse(self._partition.has, self._entries), wanted - len(chosen))
         self._taken.update(chosen)
@@ -154,12 +162,13 @@ class ReadAhead:
         return reads
 
     def on_batch(self, tried: Sequence[Job], claimed: Collection[Job]) -> None:
-        # That a job of another partition is lost says nothing against the own one.
+        # Losing a job of another partition is no reason to change this worker's partition.
         is_own = self._partition.has_job
         self._partition.on_batch(sum(map(is_own, tried)), sum(map(is_own, claimed)))
         self._is_outdated |= len(claimed) < len(tried)
 
     def on_answers(self, answers: Sequence[RangeResult]) -> None:
+        """Take in the answers to the latest `reads`: documents, and possibly a further page of entries."""
         if not answers:
             return
         documents = answers[:-1] if self._awaits_entries else answers
@@ -177,11 +186,15 @@ class ReadAhead:
             return
         entries, self._is_outdated = answers[-1].kvs, False
         self._entries = self._plain_entries(entries)
-        if entries:  # a read from the beginning would pass all entries that were deleted in the last second
+        if entries:  # a read from the start would step over all entries deleted in the last second
             self._start = entries[0].key
 
     def _plain_entries(self, found: Sequence[KeyValue]) -> list[bytes]:
-        """An entry with a value stands for a job for several workers, or for one with resources."""
+        """The keys of the leading entries that a batch can claim, except those already taken.
+
+        An entry with a value ends the list, because its job needs several workers or resources. So does another
+        priority.
+        """
         plain, name_start = [], len(self._queue)
         for kv in found:
             if job_model.is_queue_name(kv.key[name_start:]):

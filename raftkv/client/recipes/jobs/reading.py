@@ -1,4 +1,4 @@
-"""Reads of single jobs and their claims. listing.py reads many jobs, and choice.py the queue."""
+"""Reads single jobs and their claims. listing.py reads many jobs, and choice.py reads the queue."""
 
 from typing import Final, Sequence
 
@@ -28,7 +28,7 @@ class JobReader(JobKeys):
         self.kv = kv
 
     async def find(self, job_id: str) -> Job | None:
-        """The job. Raises InvalidRequest when its key holds something else."""
+        """Read a job, or return None if it does not exist. Raises InvalidRequest if its key holds something else."""
         kv = await self.kv.get_kv(self.job_key(job_id))
         if kv is None:
             return None
@@ -38,7 +38,10 @@ class JobReader(JobKeys):
         return job
 
     async def find_all(self, job_ids: Sequence[str], revision: Revision = 0) -> list[Job | None]:
-        """These jobs at a revision (0: now); None for those that do not exist or cannot be decoded."""
+        """Read jobs at a revision (0 means now).
+
+        The list has None for each job that is missing or cannot be decoded.
+        """
         found: list[Job | None] = []
         for first in range(0, len(job_ids), DOCUMENTS_READ):
             reads = [Range(self.job_key(each), revision=revision) for each in job_ids[first : first + DOCUMENTS_READ]]
@@ -51,7 +54,7 @@ class JobReader(JobKeys):
         return {job_id: None if job is None else job.state for job_id, job in jobs}
 
     async def get(self, job_id: str) -> Job:
-        """The job. Raises JobNotFound."""
+        """Read a job. Raises JobNotFound if it does not exist."""
         job = await self.find(job_id)
         if job is None:
             raise JobNotFound(f"there is no job {job_id!r}")
@@ -72,13 +75,16 @@ class JobReader(JobKeys):
         return self.claims_among(found.kvs)
 
     async def all_claims(self, job_id: str, first: RangeResult, revision: Revision) -> list[KeyValue]:
-        """As `claims`, given the answer to `page(claims_prefix)`, which may have been cut."""
+        """Like `claims`, given the answer to `page(claims_prefix)`.
+
+        It reads again only if that answer was truncated.
+        """
         if first.more:
             return await self.claims(job_id, revision)
         return self.claims_among(first.kvs)
 
     async def at_work(self, job_id: str) -> Sequence[KeyValue]:
-        """The workers that have claimed a job and have not ended their work, also those whose claims are lost.
+        """The keys of the workers that have claimed a job and not ended their work, even if their claims are lost.
 
         The value of each key is the worker's name, and its create revision is the token of the claim.
         """

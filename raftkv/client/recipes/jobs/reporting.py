@@ -1,10 +1,10 @@
-"""What a worker tells the cluster about a job that it has claimed: its progress, and how its work has ended.
+"""How a worker reports on a job that it has claimed: the job's progress, and how the work has ended.
 
-Each report is repeated for as long as the worker's lease is valid (base/outages.py). A write without an answer may have
-happened, and then the next try finds no claim. The history of the job tells that case from a claim that was lost.
+Each report is retried for as long as the worker's lease is valid (base/outages.py). A write that got no answer may have
+been applied, and then the retry finds no claim. The job's history distinguishes that case from a lost claim.
 
 In a call of `work` with several slots, the first try to report the success of a plain job is part of a batch
-(batching.py). Every other try is a request of its own.
+(batching.py). Every other try is a separate request.
 """
 
 from contextlib import suppress
@@ -37,17 +37,21 @@ from raftkv.errors import (
 )
 
 READ_AHEAD_BYTES_MAX: Final = 4096
-"""The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
+"""The report of a job with a larger payload reads no jobs ahead.
+
+The next jobs may be just as large, and every member would read them when it applies the transaction.
+"""
 BRIEF_BYTES_MAX: Final = 100
 
 Report: TypeAlias = Callable[[], Awaitable[Job]]
-"""One try to report something. It can be called again after any error."""
+"""Makes one try to send a report. It can be called again after any error."""
 
 
 class Reporter:
-    """The reports of one worker.
+    """Builds and sends the reports of one worker.
 
-    The argument `known` is the attempt as the worker saw it last: if it is unchanged, it need not be read.
+    The argument `known` of the methods is the attempt as the worker last saw it. If that is unchanged, no read is
+    needed.
     """
 
     def __init__(
@@ -60,7 +64,7 @@ class Reporter:
         self._ttl = ttl
 
     async def send(self, job_id: str, token: Revision, report: Report) -> Job:
-        """Repeat a report while its claim is valid. Raises the last error."""
+        """Send a report, and retry it through outages while its claim is valid. Raises the last error."""
         kv, held = self._table.kv, self._claimer.held.get((job_id, token))
         if held is not None:
             return await while_valid(kv, held.lease, f"report on job {job_id}", report)
@@ -68,7 +72,7 @@ class Reporter:
         return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", report)
 
     def forget(self, job_id: str, token: Revision) -> None:
-        """The claim has ended."""
+        """Forget a claim that has ended."""
         self._shared_lease.tokens.discard((job_id, token))
         self._claimer.held.pop((job_id, token), None)
 
@@ -92,7 +96,7 @@ class Reporter:
             if job.failed_on:
                 await self._workers.failures.on_success(job)
             if self._claimer.has_failures:
-                with suppress(RaftKVError):  # the job has succeeded all the same, and the next success tries again
+                with suppress(RaftKVError):  # the job has succeeded anyway, and the next success tries again
                     await self._workers.forget_failures(self._claimer.worker)
                     self._claimer.has_failures = False
             return job
@@ -116,6 +120,7 @@ class Reporter:
         return self._end(job_id, token, lambda job, who, _: job.given_back(who, delay), known)
 
     async def _write_progress(self, job_id: str, token: Revision, progress: str, link: str) -> Job:
+        """Renew the claim's lease. With a progress text or a link, also renew the progress limit and store them."""
         table = self._table
         while True:
             attempt = await table.read_attempt(job_id, token)
@@ -139,7 +144,8 @@ class Reporter:
             try:
                 written = await table.write(job, changed, is_claim(attempt.claim))
             except NoSpace as error:
-                # Renewals go on in a full cluster, so waiting for space would hold up the work without a limit.
+                # Do not wait for space. Leases are still renewed in a full cluster, so that wait could block the work
+                # forever.
                 warn("the progress of job %s was not stored: %s", job_id, error.message)
                 return job
             if written is not None:
@@ -148,9 +154,13 @@ class Reporter:
     def _end(
         self, job_id: str, token: Revision, change: Callable[[Job, str, int], Job], known: Attempt | None
     ) -> Report:
-        """The report that ends a claim. `change` gets the job, the worker's name and the number of unfinished ones."""
+        """Build the report that ends a claim.
+
+        `change` computes the new job from the job, the worker's name, and the number of workers that have not completed
+        it.
+        """
         unanswered: list[Job] = []
-        # Every try has the same time, so neither the history nor the usage counts an outage as work.
+        # All tries use the same end time, so that neither the history nor the usage counts an outage as work.
         held = self._claimer.held.get((job_id, token))
         ended_at = time() if held is None or held.ended_at is None else held.ended_at
 
@@ -166,7 +176,8 @@ class Reporter:
                     written = await self._find_written(job_id, unanswered)
                     if written is not None:
                         break
-                    # The report is refused, but it still says that the work has ended.
+                    # The claim is lost, so the report is refused. But the work has ended, and the next attempt may
+                    # start.
                     await self._table.confirm_end(job_id, token)
                     self.forget(job_id, token)
                     raise
@@ -187,7 +198,10 @@ class Reporter:
         return report
 
     async def _write_end(self, attempt: Attempt, changed: Job, *, is_first: bool) -> Job | None:
-        """None if it has to be tried again. The first try also reads the jobs that this worker claims next."""
+        """Write the end of a claim.
+
+        Returns None if the write has to be tried again. The first try also reads the jobs that this worker claims next.
+        """
         table, choice = self._table, self._claimer.choice
         job, claim, unfinished, timers = attempt
         conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
@@ -218,13 +232,16 @@ class Reporter:
             )
             written = await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
         if written is None:
-            choice.forget()  # the jobs that were to be read with it would be left out
+            choice.forget()  # otherwise the jobs that this request should have read would be skipped
         else:
             choice.on_documents(documents.values())
         return written
 
     async def _find_written(self, job_id: str, unanswered: list[Job]) -> Job | None:
-        """The job, if one of these writes is the reason why the claim is gone."""
+        """Return the job if one of the `unanswered` writes was applied, which explains the missing claim.
+
+        Otherwise None.
+        """
         if not unanswered:
             return None
         job = await self._table.find(job_id)
@@ -234,7 +251,8 @@ class Reporter:
             if changed.state != RUNNING:
                 if job.has_entry(changed.history[-1]):  # the entry has the worker, the time and the attempt
                     return job
-            # One of several workers adds no entry. Had its claim ended otherwise, the attempt would have failed.
+            # A worker that completes only its own part adds no history entry. But if its claim had ended in any other
+            # way, the attempt would have failed.
             elif job.attempt == changed.attempt and job.state in (RUNNING, SUCCEEDED):
                 return job
         return None

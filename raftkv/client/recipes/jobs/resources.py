@@ -1,10 +1,11 @@
-"""What workers have and jobs ask for: names with a number, of which a worker must have at least as much, or with a
-text.
+"""The resources that workers have and jobs need.
 
-The index of queued jobs has no room for resources: its value is the number of workers, which clients of version 0.1
-read. So jobs with resources have a number of workers above DEMAND. Those clients never find so many, and leave the job
-to others. What is above DEMAND tells jobs with different resources apart, so that a worker reads one job of each kind
-to know them all.
+Each resource has a name and either a number (the worker must have at least as much) or a text (it must be equal).
+
+The entry of a queued job has no field for resources: its value is the number of workers, which clients of version 0.1
+read. So a job with resources stores a number of workers above DEMAND. Those clients never find so many workers, and
+leave the job to newer ones. The quotient of that number and DEMAND, the job's demand, is a hash of its resources. So a
+worker reads only one job of each kind to know the resources of all.
 """
 
 import json
@@ -14,11 +15,11 @@ from raftkv.errors import InvalidRequest
 
 DEMAND: Final = 10**9
 NO_RESOURCES: Final = 1
-"""The demand of a job that asks for no resources, but for a worker that knows its options."""
+"""The demand of a job that needs no resources, but needs a worker that is new enough to know its options."""
 
 
 def checked_resources(resources: Mapping[str, object] | None) -> dict[str, Any]:
-    """Raises InvalidRequest."""
+    """Validate resources and return them as a dict. Raises InvalidRequest."""
     found = dict(resources or {})
     for name, amount in found.items():
         is_number = isinstance(amount, (int, float)) and not isinstance(amount, bool) and 0 <= amount < float("inf")
@@ -30,7 +31,7 @@ def checked_resources(resources: Mapping[str, object] | None) -> dict[str, Any]:
 
 
 def has_all(worker: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
-    """Whether a worker with these resources can do a job that wants those."""
+    """Whether a worker with the resources `worker` can run a job that needs `wanted`."""
     for name, amount in wanted.items():
         own = worker.get(name, 0 if not isinstance(amount, str) else None)
         if isinstance(own, str) != isinstance(amount, str):
@@ -41,7 +42,7 @@ def has_all(worker: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
 
 
 def demand(resources: Mapping[str, Any], *, needs_new_worker: bool) -> int:
-    """A number for jobs with the same resources. 0: any worker can do it."""
+    """A number that is equal for jobs with the same resources. 0 means that any worker can run the job."""
     if not resources:
         return NO_RESOURCES if needs_new_worker else 0
     from hashlib import blake2b

@@ -1,8 +1,8 @@
-"""Tells all calls of `work` in this process about SIGTERM and Ctrl-C, without taking the signals from the program.
+"""Notifies all calls of `work` in this process of SIGTERM and Ctrl-C, without taking the signals from the program.
 
-The first signal is passed on to the program's own handler, if it has one. The next one does what it would do without
-`work`. Handlers of asyncio's `add_signal_handler` need nothing: the interpreter wakes their loop for any handler.
-An ignored signal stays ignored. A forked child has the handlers that the program had before.
+The first signal is also passed on to the program's own handler, if it has one. The second signal does what it would do
+without `work`. Handlers from asyncio's `add_signal_handler` need no forwarding, because the interpreter wakes their
+loop whichever handler is set. An ignored signal stays ignored. A forked child gets the program's original handlers.
 """
 
 import os
@@ -15,12 +15,12 @@ from typing import Any, Callable, Final, Iterator
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 _listeners: dict[Callable[[], None], bool] = {}
-"""Each with whether it runs in the main thread. Only that thread can set and restore handlers."""
+"""Maps each listener to whether it runs in the main thread. Only that thread can set and restore handlers."""
 _forking = threading.local()
 
 
 class _Handler:
-    """Stands in for one handler of the program."""
+    """A signal handler that temporarily replaces the program's handler `former`."""
 
     def __init__(self, former: Any) -> None:
         self.former = signal.SIG_DFL if former is None else former
@@ -31,23 +31,26 @@ class _Handler:
         for listener in listeners:
             listener()
         if listeners and _is_default(self.former):
-            return  # it would end the program before its jobs have ended
+            return  # the default handler would end the program before its jobs have ended
         if callable(self.former):
             self.former(number, frame)
-        elif self.former == signal.SIG_DFL:  # the program has kept this handler for longer than `work` ran
+        elif self.former == signal.SIG_DFL:  # the program saved this handler and set it again after `work` ended
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 
 
 def _is_default(handler: Any) -> bool:
-    """Whether the handler is that of the system, of Python or of `asyncio.run`."""
+    """Whether `handler` is the default handler of the system, of Python or of `asyncio.run`."""
     module = getattr(getattr(handler, "func", None), "__module__", "")
     return handler in (signal.SIG_DFL, signal.default_int_handler) or module == "asyncio.runners"
 
 
 @contextmanager
 def listening(listener: Callable[[], None]) -> Iterator[None]:
-    """Call `listener` at the first signal. In another thread, that needs a listener in the main thread, too."""
+    """Call `listener` at the first signal that arrives during the block.
+
+    Outside the main thread, this works only while the main thread has a listener too.
+    """
     is_main = threading.current_thread() is threading.main_thread()
     _listeners[listener] = is_main
     try:
@@ -71,7 +74,8 @@ def _restore() -> None:
 
 
 def _before_fork() -> None:
-    # Python drops a signal that reaches a new child while it still has a handler. A blocked one stays pending.
+    # Python drops a signal that reaches a new child while the child still has a Python handler. So block the signals
+    # during the fork: a blocked signal stays pending.
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS) if _listeners else None
 
 

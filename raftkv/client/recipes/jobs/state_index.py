@@ -1,10 +1,10 @@
 """The index by state: `is/STATE/ORDER/ID` for each job that is submitted, has failed, has timed out or was cancelled.
 
-Queued and running jobs have `q/` and `r/`. Jobs that have succeeded have no entry, so a plain job never writes one.
+Queued and running jobs are indexed by `q/` and `r/`. Succeeded jobs have no entry, so a plain job never writes one.
 
 Clients up to version 0.3.1 do not know this index. A document that was written together with its entry has a mark in
-its white space, and these clients lose the mark because they encode the document again. listing.py uses that to find
-the jobs that they have changed.
+its JSON white space. Those clients drop the mark when they encode the document again, which lets listing.py find the
+jobs that they have changed.
 """
 
 import re
@@ -16,14 +16,14 @@ from raftkv.client.sansio.txn import Delete, Operation, Put
 INDEXED_STATES: Final = (SUBMITTED, FAILED, TIMED_OUT, CANCELLED)
 ENTRY_VALUE: Final = b"raftkv job state"
 
-# Both have the same length, so a document that fits also fits with the mark. The marked one sorts first.
+# Both prefixes have the same length, so the mark cannot make a document too large. The marked prefix sorts first.
 _PLAIN: Final = b'{"attempt": '
 _MARKED: Final = b'{ "attempt":'
 _NAME: Final = re.compile(rb"\d{20}/(.+)", re.DOTALL)
 
 
 def marked(document: bytes) -> bytes:
-    """The same JSON with the mark. Write it only in one transaction with `entry_changes`."""
+    """Add the mark to a document. Write the result only in a transaction that also has the `entry_changes`."""
     assert document.startswith(_PLAIN), "the fields of a document are sorted"
     return _MARKED + document[len(_PLAIN) :]
 
@@ -41,18 +41,19 @@ def entry_key(prefix: bytes, job: Job) -> bytes:
 
 
 def id_of_entry(name: bytes) -> str:
-    """The id of the job that a name behind `entries_prefix` stands for; "" if it is not the name of an entry."""
+    """The job id in the part of a key after `entries_prefix`, or "" if that is not the name of an entry."""
     found = _NAME.fullmatch(name)
     return "" if found is None else as_id(found[1])
 
 
 def entry_changes(prefix: bytes, old: Job | None, new: Job | None, expiry: int = 0) -> Sequence[Operation]:
-    """What a change of a job does to this index. `old` is None for a new job, and `new` for one that is removed.
+    """The operations that update this index when a job changes.
 
-    `expiry`: the lease of the document, whose end has to remove the entry, too.
+    `old` is None for a new job, and `new` is None for a removed job. `expiry` is the lease of the document, whose
+    expiry has to remove the entry too.
     """
     before, after = (entry_key(prefix, job) if job and job.state in INDEXED_STATES else b"" for job in (old, new))
     operations: list[Operation] = [Delete(before)] if before and before != after else []
-    if after:  # also if the state stays: an older client may have written the job without an entry
+    if after:  # even in the same state: an older client may have written the job without an entry
         operations.append(Put(after, ENTRY_VALUE, lease=expiry))
     return operations

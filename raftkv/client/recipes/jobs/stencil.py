@@ -1,4 +1,7 @@
-"""New jobs without options. They differ only in id, payload, order and time, so all else is encoded once."""
+"""Fast encoding of new jobs without options.
+
+Such jobs differ only in id, payload, order and time, so the rest of the document is encoded once, as a template.
+"""
 
 import re
 from json.encoder import encode_basestring
@@ -10,12 +13,12 @@ from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.sansio.txn import Put
 from raftkv.common.units import Revision
 
-# This cannot match within a name of the history, because JSON escapes the quotes there.
+# This pattern cannot match inside a name in the history, because JSON escapes the quotes there.
 _VARYING: Final = re.compile(rb'("(when|id|order|payload)": ?)(?:""|[-\d.]+)')
 
 
 class Draft(NamedTuple):
-    """What distinguishes one such job. No other job has its id, and `when` is its time in seconds since 1970."""
+    """The fields that vary between such jobs. `id` is unique, and `when` is the submit time in seconds since 1970."""
 
     id: str
     payload: str
@@ -24,7 +27,7 @@ class Draft(NamedTuple):
 
 
 class Stencil:
-    """Makes the queued jobs of one submitter, and their keys, as `Job.pack` and `JobTable.index` would."""
+    """A template for the queued jobs of one submitter. It writes the same keys as `Job.pack` and `JobTable.index`."""
 
     def __init__(self, keys: JobKeys, who: str, user: str) -> None:
         self.names = who, user
@@ -46,6 +49,6 @@ class Stencil:
         return Put(self._documents + name, document), Put(b"%s/%020d/%s" % (self._entries, draft.order, name), b"")
 
     def job(self, draft: Draft, revision: Revision = 0) -> Job:
-        """The job that `puts` write."""
+        """The job that the operations of `puts` store."""
         history = [{**line, "when": draft.when} for line in self._history]
         return new_queued(draft.id, draft.payload, history, draft.order, revision)

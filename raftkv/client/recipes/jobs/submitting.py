@@ -1,11 +1,11 @@
-"""How jobs are submitted: one write for a job, and few for many.
+"""How jobs are submitted: one write for a single job, and few writes for many jobs.
 
-Each job gets the next number of the counter `n`, which is its place in the order of submission. A submitter that is
-alone knows the counter, and advances it by compare-and-put in the transaction that writes the job. Others reserve their
-numbers by `increment` first. That is one more write, but it cannot fail, so many submitters do not starve each other.
+Each job gets the next value of the counter `n`, its place in the order of submission. A submitter without competitors
+knows the counter, and advances it by compare-and-put in the transaction that writes the job. Otherwise it first
+reserves numbers with `increment`. That is one more write, but it cannot conflict, so submitters do not starve.
 
-Small jobs without options take a shorter way (stencil.py). Their ids are drawn here, so none of them can exist yet, and
-the conditions of their transactions only keep a repeated request from writing them again.
+Small jobs without options take a fast path (stencil.py). Their ids are generated here, so they cannot exist yet. The
+conditions of their transactions only keep a retried request from writing them twice.
 """
 
 import os
@@ -36,47 +36,54 @@ from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyO
 
 ID_BYTES: Final = 8
 SMALL_PAYLOAD_MAX: Final = 16 * KIB
-"""In letters. The document of such a job fits whatever they are."""
+"""The longest payload for the fast path, in characters. The document fits its limit however they are escaped."""
 QUEUED_JOBS_MAX: Final = 236
-"""In one transaction. Larger ones cost the members less for each job, but keep their event loops busy for longer."""
+"""The most jobs in one transaction.
+
+Larger transactions cost the members less per job, but block their event loops for longer.
+"""
 GROUPS_MAX: Final = 8
-"""Enough for so many jobs with three keys each."""
+"""The most nested transactions in a batch. It is enough for QUEUED_JOBS_MAX jobs with three keys each."""
 OPERATIONS_MAX: Final = DEFAULT_LIMITS.txn_operations_max - GROUPS_MAX - 1
-"""Of a group. A nested transaction may have only as many as the outer one leaves, which also wakes the workers."""
+"""The most operations in one group.
+
+A nested transaction may have only as many as the outer transaction leaves over, and the outer one has the groups and
+the write that wakes the workers.
+"""
 
 
 class _Group(NamedTuple):
-    """New jobs that are queued at once, and the operations that write them, as one nested transaction."""
+    """New jobs that are queued immediately, and the operations that write them in one nested transaction."""
 
     jobs: list[Job]
     operations: list[Operation]
 
 
 class Submitter:
-    """Submits to one queue. Tasks and threads can share it: the cluster checks what it remembers."""
+    """Submits jobs to one queue. Tasks and threads can share it, because transactions check its cached counter."""
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
         self._kinds = QueuedKinds(table)
         self._counter_key = table.prefix + b"n"
         self._counter: int | None = None
-        """As it was after the last submit."""
+        """The value of the counter `n` after this submitter's last submit. None before the first submit."""
         self._is_alone = False
         """Whether the next submit can expect to find the counter unchanged."""
         self._stencil: Stencil | None = None
 
     async def submit(self, given: Iterable[NewJob | Payload], who: str) -> list[Job]:
-        """See `submit_all` of the queue. `who` is the submitter's name in the history."""
+        """Implements `submit_all` of the queue. `who` is the submitter's name in the history."""
         if isinstance(given, str | bytes):
             raise InvalidRequest("submit_all needs a list of jobs, not one text: use submit")
-        # A payload becomes text at once, because an iterator may change the object that it has given before.
+        # Convert each payload to text immediately, because an iterator may change an object that it has yielded.
         items = [each if (text := text_without_options(each)) is None else text for each in given]
         small = [each for each in items if isinstance(each, str) and len(each) <= SMALL_PAYLOAD_MAX]
         if small and len(small) == len(items):
             return await self._submit_plain(small, who)
         made, named, held = _made(items)
-        # All that can be refused is refused before the first write. For a job that exists nothing is written, not even
-        # the counter, so a program that submits its jobs again can also start while the cluster is full.
+        # All validation happens before the first write. Nothing is written for a job that exists, not even the counter.
+        # So a program that submits the same jobs at each start can start while the cluster is full.
         stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
         new: dict[str, Job] = {}
         for job in made:
@@ -91,7 +98,8 @@ class Submitter:
         try:
             start = 0
             for place, by_entry in awaited.items():
-                await self._write(jobs[start:place], stored)  # an awaited job that does not exist counts as removed
+                # An awaited job must exist first, or it would count as removed.
+                await self._write(jobs[start:place], stored)
                 await self._write_waiting(jobs[place], by_entry, stored)
                 start = place + 1
             await self._write(jobs[start:], stored)
@@ -101,7 +109,7 @@ class Submitter:
         return [stored[job.id] for job in made]
 
     async def _submit_plain(self, payloads: Sequence[str], who: str) -> list[Job]:
-        """As `submit`, for small jobs without options."""
+        """The fast path of `submit`, for small jobs without options."""
         names, stencil = (who, self._table.kv._user_name), self._stencil
         if stencil is None or stencil.names != names:
             stencil = self._stencil = Stencil(self._table, *names)
@@ -118,7 +126,7 @@ class Submitter:
                     self._counter, self._is_alone = order, True
                     return [stencil.job(drafts[0], done.revision)]
             first = await self._reserve(len(payloads))
-            if drafts:  # it keeps its id, because the condition also fails for a request that arrives twice
+            if drafts:  # keep the id, because the condition also fails for a duplicate request
                 drafts = [drafts[0]._replace(order=first)]
             else:
                 numbered = enumerate(payloads, first)
@@ -138,12 +146,13 @@ class Submitter:
             return
         import asyncio
 
-        # The next batch is sent while the one before is under way, so that the client and the members work at the same
-        # time. The cluster takes it only after that one, and otherwise it is sent again.
+        # Send the next batch while the previous one is in flight, so that the client and the members work in parallel.
+        # The cluster accepts a batch only if the previous one exists. Otherwise the batch is sent again.
         sent = [asyncio.create_task(self._commit_plain(plain[0], stencil))]
         try:
             for number, drafts in enumerate(plain):
-                await let_tasks_run(self._table.kv, turns=2)  # the task, and then the connection that sends its request
+                # One turn for the task, and one for the connection that sends its request.
+                await let_tasks_run(self._table.kv, turns=2)
                 if number + 1 < len(plain):
                     sent.append(asyncio.create_task(self._commit_plain(plain[number + 1], stencil, after=drafts[-1])))
                 revision = await sent[number] or await self._commit_plain(drafts, stencil)
@@ -154,10 +163,14 @@ class Submitter:
                     task.exception()  # the caller gets the first error, so asyncio need not report this one
 
     async def _commit_plain(self, drafts: Sequence[Draft], stencil: Stencil, after: Draft | None = None) -> Revision:
-        """Write all of these jobs or none, and only if the job `after` exists. Returns the revision, or 0 for none."""
+        """Write all of these jobs or none, and only if the job `after` exists.
+
+        Returns the revision of the write, or 0 if nothing was written.
+        """
         table = self._table
         puts = [put for draft in drafts for put in stencil.puts(draft)]
-        # The first job may be done and removed before a repetition arrives. The last one is claimed last.
+        # Guard against a duplicate request by the last job, which is claimed last. The first job may already be done
+        # and removed when the duplicate arrives.
         txn = table.kv.txn().if_(missing(table.job_key(drafts[-1].id)))
         if after is not None:
             txn.if_(exists(table.job_key(after.id)))
@@ -174,7 +187,7 @@ class Submitter:
     async def _note_plain(
         self, drafts: Sequence[Draft], revision: Revision, stencil: Stencil, stored: dict[str, Job]
     ) -> None:
-        """Add the jobs of a batch to `stored`. Without a `revision`, it first writes those that do not exist."""
+        """Add the jobs of a batch to `stored`. If `revision` is 0, first write those that do not exist yet."""
         jobs = [stencil.job(draft, revision) for draft in drafts]
         if revision:
             stored.update((job.id, job) for job in jobs)
@@ -182,8 +195,9 @@ class Submitter:
             await self._write_each(jobs, stored)
 
     async def _with_waits(self, jobs: list[Job]) -> list[Job]:
-        """The jobs, each waiting for those of its dependencies that have not ended. Raises JobNotFound and
-        InvalidRequest.
+        """Return the jobs with `waits_for` set to their unfinished dependencies.
+
+        Raises JobNotFound and InvalidRequest.
         """
         if not any(job.waits_for or job.needs for job in jobs):
             return jobs
@@ -201,12 +215,15 @@ class Submitter:
                         f"job {needed!r} is recurring and never succeeds, so no job can need it: "
                         f"name one of the jobs that it has made, such as {needed + '.1'!r}, or give both a cron"
                     )
-            # A job can depend only on earlier ones of the call, so there is no cycle.
+            # A job can depend only on earlier jobs of this call, so there is no cycle.
             known[job.id] = replace(job, waits_for=waits_for)
         return [known[job.id] for job in jobs]
 
     async def _refuse_cycle(self, job: Job, known: dict[str, Job]) -> None:
-        """A job of a chain can be removed and submitted again, so the jobs that it needs may need it."""
+        """Raise InvalidRequest if a job with `cron` would depend on itself.
+
+        That is possible because a job of a chain can be removed and then submitted again with other dependencies.
+        """
         seen, level = {*job.needs}, [known[name] for name in job.needs]
         while names := sorted({name for other in level for name in other.needs} - seen):
             if job.id in names:
@@ -216,7 +233,11 @@ class Submitter:
             level = [*(known[name] for name in names if name in known), *filter(None, stored)]
 
     async def _awaited_by_label(self, jobs: Sequence[Job]) -> dict[int, dict[str, list[str]]]:
-        """The ids that each entry for labels stands for, by the place of its job. Raises JobNotFound."""
+        """Resolve label entries to the ids of the jobs that have not succeeded yet.
+
+        The result maps the index of each waiting job in `jobs` to the ids for each of its label entries. Raises
+        JobNotFound.
+        """
         table = self._table
         labels = {each: label_waits.labels_of(each) for job in jobs for each in job.waits_for if is_label_entry(each)}
         if not labels:
@@ -242,14 +263,17 @@ class Submitter:
         return awaited
 
     async def _write_waiting(self, job: Job, awaited: dict[str, list[str]], stored: dict[str, Job]) -> None:
-        """Write a job that waits for labels. The job comes last, so that it never has an incomplete list."""
+        """Write a job that waits for labels. The job is written last, so that its list of awaited jobs is complete."""
         _set(job, "order", await self._reserve(1))
         for entry, ids in awaited.items():
             await label_waits.register(self._table, label_waits.wait_of(job, entry), ids)
         await self._write_each([job], stored)
 
     def _begin_histories(self, jobs: Sequence[Job], held: set[str], who: str) -> None:
-        """Queue the jobs that wait for nothing. The history is the same for all in one state, so it is made once."""
+        """Set the initial state and history of each job, and queue the jobs that wait for nothing.
+
+        All jobs in one state have the same history, so it is built only once.
+        """
         waiting = Job("", "").submitted(who).signed(self._table.kv._user_name, None)
         queued = waiting.moved(QUEUED, who).signed(self._table.kv._user_name, waiting)
         for job in jobs:
@@ -258,12 +282,16 @@ class Submitter:
             job.history.extend(map(dict, model.history))
 
     async def _write(self, jobs: list[Job], stored: dict[str, Job]) -> None:
-        """Give the jobs their numbers and write them. Adds each to `stored` as soon as it is known to exist."""
+        """Give the jobs their order numbers and write them.
+
+        Adds each job to `stored` as soon as it is known to exist.
+        """
         if not jobs or (len(jobs) == 1 and await self._write_with_counter(jobs[0], stored)):
             return
         for order, job in enumerate(jobs, await self._reserve(len(jobs))):
             _set(job, "order", order)
-        # One batch follows the other, so a worker never sees a job before those that were submitted ahead of it.
+        # The batches are written in sequence, so a worker never sees a job before the jobs that were submitted ahead of
+        # it.
         if len(jobs) == 1 or any(job.state == SUBMITTED for job in jobs):
             for changes in batches(Change(None, job) for job in jobs):
                 await self._write_changes(changes, stored)
@@ -272,7 +300,10 @@ class Submitter:
                 await self._write_queued(self._groups(change.new for change in changes), stored)
 
     async def _write_with_counter(self, job: Job, stored: dict[str, Job]) -> bool:
-        """Write the job and the counter in one transaction, if this submitter is alone. Returns whether it has."""
+        """Try to write the job and the counter in one transaction, if nobody else submits.
+
+        Returns whether that worked.
+        """
         if not (order := self._take_next_order()):
             return False
         _set(job, "order", order)
@@ -285,26 +316,27 @@ class Submitter:
         return True
 
     def _take_next_order(self) -> int:
-        """The number that the next job probably gets, if this submitter is alone; otherwise 0."""
+        """The order number that the next job probably gets, or 0 if other submitters may have changed the counter."""
         counter = self._counter
         if counter is None or not self._is_alone:
             return 0
-        self._is_alone = False  # for submits of other tasks meanwhile, and after an error
+        self._is_alone = False  # until this write succeeds, other tasks must not expect the same number
         return counter + 1
 
     def _counting(self, order: int) -> tuple[Compare, Put]:
-        """The condition and the operation by which a transaction takes this number."""
+        """The condition and the operation with which a transaction takes this order number from the counter."""
         return Value(self._counter_key) == b"%d" % (order - 1), Put(self._counter_key, b"%d" % order)
 
     async def _reserve(self, count: int) -> int:
-        """The first of so many numbers that no other job gets."""
+        """Reserve `count` consecutive order numbers, and return the first."""
         last = await self._table.kv.increment(self._counter_key, count)
-        # While others take numbers between two submits, compare-and-put would only add a write that fails.
+        # If other submitters took numbers since the last submit, a compare-and-put would probably fail and waste a
+        # write.
         self._counter, self._is_alone = last, self._counter in (None, last - count)
         return last - count + 1
 
     def _groups(self, jobs: Iterable[Job]) -> list[_Group]:
-        """The jobs of one batch in their order, in groups that fit into one nested transaction each."""
+        """Split the jobs of one batch, in order, into groups that each fit into one nested transaction."""
         table = self._table
         groups: list[_Group] = []
         for job in jobs:
@@ -316,8 +348,10 @@ class Submitter:
         return groups
 
     async def _write_queued(self, groups: Sequence[_Group], stored: dict[str, Job]) -> None:
-        """Jobs that are queued at once have no timers and no waits, and seldom exist already. So many of them share
-        their conditions, which costs the members less than a nested transaction for each.
+        """Write a batch of jobs that are queued immediately.
+
+        Such jobs have no timers and no waits, and rarely exist already. So each group shares its conditions, which
+        costs the members less than a nested transaction per job.
         """
         table = self._table
         parts = [
@@ -343,7 +377,7 @@ class Submitter:
         await self._write_each([change.new for change in changes if change.new.id not in stored], stored)
 
     async def _write_each(self, jobs: Sequence[Job], stored: dict[str, Job]) -> None:
-        """Write the jobs one by one, but for those that another submitter has written meanwhile."""
+        """Write the jobs one by one. A job that another submitter has written meanwhile is only compared."""
         for job in jobs:
             while (written := await self._table.write(None, job)) is None:
                 if (written := await self._table.find(job.id)) is not None:
@@ -358,30 +392,30 @@ class Submitter:
 
 
 _set: Final = object.__setattr__
-"""Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
+"""Sets a field of a frozen job that nobody else has seen yet. Copying the job at each step would take twice as long."""
 
 
 def _name_jobs(error: RaftKVError, ids: Sequence[str], stored: dict[str, Job]) -> None:
-    """Add to the error of a write which jobs exist, and the ids with which the others can be submitted again."""
+    """Add two lists of ids to the details of a write's error: the jobs that exist, and those to submit again."""
     submitted, unconfirmed = [each for each in ids if each in stored], [each for each in ids if each not in stored]
     error.details = {**error.details, "submitted": submitted, "unconfirmed": unconfirmed}
 
 
 def _ordered_id(order: int, drawn: str) -> str:
-    """An id that begins with the order number. The random part keeps it unique if the queue is deleted and made again.
+    """Build an id that begins with the order number.
 
-    The keys of jobs that run at the same time are then next to each other, and a commit of the store writes a few pages
-    for them instead of one for each key.
+    The keys of jobs that run at the same time are then adjacent, so a commit of the store writes a few pages for them
+    instead of one page per key. The random part keeps the id unique if the queue is deleted and created again.
     """
     return f"{order:08x}{drawn}"
 
 
 def _plain_batches(drafts: Iterable[Draft]) -> list[list[Draft]]:
-    """The jobs in their order, in lists that fit into one transaction each."""
+    """Split the jobs, in order, into lists that each fit into one transaction."""
     plain: list[list[Draft]] = [[]]
     size_bytes = 0
     for draft in drafts:
-        job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a letter
+        job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a character
         if len(plain[-1]) == QUEUED_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX:
             plain.append([])
             size_bytes = 0
@@ -391,7 +425,10 @@ def _plain_batches(drafts: Iterable[Draft]) -> list[list[Draft]]:
 
 
 def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
-    """The jobs, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest."""
+    """Build the jobs.
+
+    Returns them, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest.
+    """
     made, held = [], set()
     named: dict[str, None] = {}
     for each in given:
@@ -399,7 +436,7 @@ def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[
             made.append(plain_job(os.urandom(ID_BYTES).hex(), each))
             continue
         made.append(each.made(each.job_id or os.urandom(ID_BYTES).hex()))
-        if each.hold and each.job_id not in named:  # of two with one id, the first one is submitted
+        if each.hold and each.job_id not in named:  # if two jobs have the same id, the first one is submitted
             held.add(made[-1].id)
         if each.job_id:
             named[each.job_id] = None
@@ -407,7 +444,7 @@ def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[
 
 
 def _check_same(existing: Job, job: Job) -> None:
-    """Raises InvalidRequest unless both were submitted with the same arguments."""
+    """Raise InvalidRequest unless both jobs were submitted with the same arguments."""
     if not existing.is_same(job):
         raise InvalidRequest(
             f"job {job.id!r} already exists with other arguments: submit this one with another id",

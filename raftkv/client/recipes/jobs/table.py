@@ -48,12 +48,15 @@ from raftkv.wire.commands import COMPARE_CREATE, EQUAL
 
 ANY_END: Final = b"end"
 INDEXED: Final = b"raftkv job index"
-"""The value of the entries in `s/` and `w/`, but for those with ANY_END. Clients up to version 0.3.0 leave it empty."""
+"""The value of the entries in `s/` and `w/`, except those with ANY_END. Clients up to version 0.3.0 leave it empty."""
 WAITS_AT_ONCE: Final = 50
 BATCH_JOBS_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 1024 * 1024
 NESTED_OPERATIONS_MAX: Final = 16
-"""Beside those of the job's own keys. The rest of a transaction's 128 operations is for the batch's `also`."""
+"""The most waits, conditions and extra operations that a change may have in a shared batch, besides the job's own keys.
+
+The rest of a transaction's 128 operations is for the batch's `also`.
+"""
 
 
 class Attempt(NamedTuple):
@@ -62,25 +65,31 @@ class Attempt(NamedTuple):
     job: Job
     claim: KeyValue
     unfinished: int
-    """How many workers have not completed it."""
+    """How many of the job's workers have not completed their part yet."""
     timers: Sequence[KeyValue]
-    """Of its run limit and its progress limit."""
+    """The timer keys of the job's run limit and progress limit."""
 
 
 class Change(NamedTuple):
     """One change of a job: its document, its indexes, and the end of its claims."""
 
     old: Job | None
-    """The job as it was read; None for a new one. The change is not made if the job is different now."""
+    """The job as it was read, or None for a new job. The change is not made if the job has changed since."""
     new: Job
     conditions: Sequence[Compare] = ()
     also: Sequence[Operation] = ()
     claims: Sequence[KeyValue] | None = None
     """The claims of `old`, if the caller knows all of them."""
     ends_claim: bool = False
-    """Whether it is a part of the end of a claim, as when `also` deletes one. Then it may use the reserve."""
+    """Whether the change belongs to the end of a claim, for example because `also` deletes one.
+
+    Such a change may use the reserve of a full cluster (reserve.py).
+    """
     unless_needed: bool = False
-    """Whether the end of the job is made only if no job waits for it. That saves a read, and the time to tell them."""
+    """Whether the job is ended only on the condition that no job waits for it.
+
+    That saves a read, and the time to notify waiters.
+    """
 
 
 class Written(NamedTuple):
@@ -89,9 +98,9 @@ class Written(NamedTuple):
     succeeded: bool
     """Whether the conditions of the whole batch held. If not, nothing was changed."""
     jobs: Sequence[Job | None]
-    """The job of each change as it is now; None if that change was not made."""
+    """For each change, the job as it was written, or None if that change was not made."""
     answers: Sequence[OperationResult]
-    """Those of the batch's `also`, or of its `otherwise` if it has not succeeded."""
+    """The results of the batch's `also`, or of its `otherwise` if the batch has not succeeded."""
     revision: Revision
 
 
@@ -102,7 +111,7 @@ class _Timers(NamedTuple):
     granted: Sequence[int]
     """The leases of the new timers."""
     superfluous: Sequence[int]
-    """The leases of the timers that it ends."""
+    """The leases of the timers that the change ends."""
     delay_entries: Sequence[Operation]
     is_delayed: bool
 
@@ -126,7 +135,7 @@ class _Plan(NamedTuple):
 
 
 class JobTable(JobReader):
-    """The jobs of one queue."""
+    """Reads and changes the jobs of one queue."""
 
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
         super().__init__(kv, prefix)
@@ -153,7 +162,7 @@ class JobTable(JobReader):
         return Attempt(job, claim, job_model.unpack_needs(running.kvs[0])[0], [*limit.kvs, *progress.kvs])
 
     def stale(self, job: Job, token: Revision) -> FencingTokenStale:
-        """The error for a worker whose claim is lost. It says what has happened to the job."""
+        """Build the error for a worker whose claim is lost. Its message says what has happened to the job."""
         note = job.history[-1].get("note", "") if job.history else ""
         return FencingTokenStale(
             f"job {job.id!r} is {job.state}{f' ({note})' if note else ''}, and not claimed with token {token}",
@@ -161,7 +170,10 @@ class JobTable(JobReader):
         )
 
     async def change(self, job_id: str, change: Callable[[Job], Job]) -> Job:
-        """Apply a function to a job, again if it was changed meanwhile. Raises JobNotFound and what `change` raises."""
+        """Apply `change` to a job and write the result, retrying if the job has changed meanwhile.
+
+        Raises JobNotFound, and whatever `change` raises.
+        """
         while True:
             job = await self.get(job_id)
             changed = change(job)
@@ -181,11 +193,11 @@ class JobTable(JobReader):
         claims: Sequence[KeyValue] | None = None,
         ends_claim: bool = False,
     ) -> Job | None:
-        """One change of a job (old None: a new one): its document, its indexes, and the end of its claims.
+        """Write one change of a job: its document, its indexes, and the end of its claims.
 
-        None when it has changed meanwhile, or when one of `conditions` does not hold. `reads`: ids of other jobs, to
-        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
-        as in Change.
+        Returns the written job, or None if the job has changed meanwhile or one of `conditions` does not hold. `old` is
+        None for a new job. The keys of `reads` are ids of other jobs, whose documents the same request reads into that
+        dict. `claims` and `ends_claim` are as in Change.
         """
         documents = [Get(self.job_key(job_id)) for job_id in reads or ()]
         written = await self.write_batch([Change(old, new, conditions, also, claims, ends_claim)], also=documents)
@@ -202,9 +214,10 @@ class JobTable(JobReader):
         also: Sequence[Operation] = (),
         otherwise: Sequence[Operation] = (),
     ) -> Written:
-        """Changes of different jobs in one transaction, each on its own conditions. `batches` says how many fit.
+        """Write changes of different jobs in one transaction, each under its own conditions.
 
-        If one of `conditions` does not hold, only `otherwise` is done. An error ends the whole batch.
+        `batches` says how many changes fit. If one of `conditions` does not hold, only `otherwise` is executed. An
+        error fails the whole batch.
         """
         # A single change needs no nested transaction, unless the caller has to know which condition has failed.
         is_nested = len(changes) != 1 or bool(conditions)
@@ -223,6 +236,7 @@ class JobTable(JobReader):
                 done = await reserve.commit(self.kv, txn, ends_work=all(plan.ends_work for plan in plans))
                 break
             except (LeaseNotFound, TooManyKeys):
+                # A lease of the plans has expired or has too many keys. Drop all of them, and plan again with new ones.
                 granted = [lease for plan in plans for lease in plan.timers.granted]
                 kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
                 kept_times |= {seconds for plan in plans if (seconds := counted_s(plan.new))}
@@ -230,19 +244,21 @@ class JobTable(JobReader):
                     await self.expiry_leases.retire(kept_s)
                 has_timer_ended = await revoke_all(self.kv, granted) < len(granted)
                 if not (has_timer_ended or kept_times or await placement.has_closed()):
-                    raise  # otherwise the time was over before the transaction arrived
+                    raise  # no lease of the plans has expired or is full, so planning again would not help
                 if is_nested and any(plan.new.state == RUNNING for plan in plans):
-                    raise  # the lease of the claims may be the missing one, and then no repetition could succeed
+                    raise  # the missing lease may be that of the claims, and then no retry could succeed
         results = done.responses[: len(plans)] if is_nested and done.succeeded else [done] * len(plans)
         jobs = [await self._finish(plan, result, done.revision) for plan, result in zip(plans, results, strict=True)]
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
         return Written(done.succeeded or not is_nested, jobs, answers, done.revision)
 
     async def _plan(self, change: Change, placement: Placement) -> _Plan:
+        """Turn a change into conditions and operations. This grants the leases that the operations need."""
         old = change.old
         new = change.new.signed(self.kv._user_name, old)
         again: Sequence[str] = ()
-        # Whichever wait ends last, the job is not queued beside one that it follows and that was retried meanwhile.
+        # Before the job is queued, check the jobs that it follows again, whichever of its waits ends last. One of them
+        # may have been retried meanwhile, and the two must not run at the same time.
         if new.follows and old and _ends_first_wait(old, new) and (again := await label_waits.follow_again(self, new)):
             new = replace(new, state=SUBMITTED, history=old.history, waits_for=list(again))
         conditions = [missing(self.job_key(new.id)) if old is None else self.unchanged(old), *change.conditions]
@@ -256,8 +272,8 @@ class JobTable(JobReader):
         dropped: Sequence[Operation] = ()
         if new.waits_for or (old is not None and old.waits_for):
             added, dropped = self._waits(old, new)
-            # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait
-            # is harmless.
+            # The entries of a job with many dependencies would exceed the limit of a transaction, so the excess is
+            # written first. If the change then fails, those entries are harmless.
             await self._commit_all(added[WAITS_AT_ONCE:])
         timers = _NO_TIMERS
         if _has_times(new) or (old is not None and _has_times(old)):
@@ -287,6 +303,7 @@ class JobTable(JobReader):
         if change.unless_needed:
             conditions.append(self.is_not_needed(new.id))
         elif new.has_ended:
+            # This read must be the last operation: `_finish` uses its answer to see whether any job waits.
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
         wakes = new.state == QUEUED or timers.is_delayed or (new.workers > 1 and new.state == RUNNING)
         afterwards = dropped[WAITS_AT_ONCE:]
@@ -314,7 +331,10 @@ class JobTable(JobReader):
         )
 
     async def _finish(self, plan: _Plan, result: OperationResult, revision: Revision) -> Job | None:
-        """The job after the transaction of a plan; None if its conditions did not hold."""
+        """Do what follows the transaction of a plan.
+
+        Returns the written job, or None if its conditions did not hold.
+        """
         assert isinstance(result, TxnResult), "each plan is a transaction"
         if leases := plan.timers.superfluous if result.succeeded else plan.timers.granted:
             await revoke_all(self.kv, leases)
@@ -325,7 +345,7 @@ class JobTable(JobReader):
             if plan.afterwards:
                 await self._commit_all(plan.afterwards)
             if new.max_failures and new.state in FAILURES and self.on_failure is not None:
-                await self.on_failure(new)  # first, because telling the waiting jobs can queue some of the sweep
+                await self.on_failure(new)  # first, because notifying the waiters can queue jobs of the sweep
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
             for other in plan.follows_again:  # it may have ended before this job was registered as its waiter
@@ -334,23 +354,23 @@ class JobTable(JobReader):
                 elif (state := (await self.states([other]))[other]) is None or state in ENDED:
                     await self.tell(new.id, other, state)
         except RaftKVError:
-            pass  # any worker does it later
+            pass  # the upkeep of any worker catches up later
         if plan.folds_usage:
             await usage.fold(self.kv, self.prefix)
         return new.at_revision(revision)
 
     async def confirm_end(self, job_id: str, token: Revision) -> None:
-        """The worker of a lost claim has ended its work, so the next attempt may start."""
+        """Record that the worker of a lost claim has ended its work, so that the next attempt may start."""
         for entry in await self.at_work(job_id):
             if entry.create_revision == token:
                 await self.end_work(entry.key)
 
     async def end_work(self, at_work_key: bytes) -> None:
-        """As `confirm_end`, by the key."""
+        """Like `confirm_end`, given the worker's key in `u/`."""
         try:
             await self.kv.txn().if_(exists(at_work_key)).then(Delete(at_work_key), wake_workers(self.prefix)).commit()
         except NoSpace:
-            await self.kv.delete(at_work_key)  # workers also poll while they skip a job
+            await self.kv.delete(at_work_key)  # no wake-up is needed: workers poll while they skip a job
 
     async def time_out(self, job: Job, who: str) -> Job | None:
         """End the attempt of a running job whose run limit has passed."""
@@ -361,9 +381,9 @@ class JobTable(JobReader):
         return await self.write(job, job.stalled(who), missing(self.progress_key(job.id)))
 
     async def tell_waiting(self, needed: str, state: str | None) -> None:
-        """Tell the jobs that wait for `needed` how it has ended: its state, or None when it does not exist any more.
+        """Notify the jobs that wait for `needed` of its final state, which is None if it no longer exists.
 
-        After another end than success, those that need the success go on waiting: it may succeed after a retry.
+        If it has ended without success, the jobs that need its success keep waiting, because a retry may still succeed.
         """
         if state is not None and state not in ENDED:
             return
@@ -385,7 +405,7 @@ class JobTable(JobReader):
         await self.kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()
 
     async def tell(self, job_id: str, needed: str, state: str | None) -> bool:
-        """As `tell_waiting`, for one of the jobs. Returns whether it has waited."""
+        """Like `tell_waiting`, for one waiting job. Returns whether that job was waiting for `needed`."""
         while (job := (await self.find_all([job_id]))[0]) is not None and needed in job.waits_for:
             if state == SUCCEEDED or needed not in job.needs:
                 others = [other for other in job.waits_for if other != needed]
@@ -400,13 +420,14 @@ class JobTable(JobReader):
         return False
 
     def _waits(self, old: Job | None, new: Job) -> tuple[Sequence[Operation], Sequence[Operation]]:
-        """The entries of the index by needed job that a change adds and deletes."""
+        """The operations that add, and those that delete, entries of the index of dependencies (`w/`) for a change."""
         name, before = new.id.encode(), old.waits_for if old is not None else ()
         added: list[Operation] = []
         for needed in new.waits_for:
             if needed in before:
                 continue
-            if label_waits.is_label_entry(needed):  # first, because it must not be written before the document
+            if label_waits.is_label_entry(needed):
+                # Put it first, so that it is written with the document and not before it.
                 added.insert(0, Put(label_waits.wait_of(new, needed).listed_key(self.prefix), label_waits.ENTRY_VALUE))
             else:
                 added.append(Put(self.need_prefix(needed) + name, INDEXED if needed in new.needs else ANY_END))
@@ -422,9 +443,10 @@ class JobTable(JobReader):
     def index(
         self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease], expiry: int = 0
     ) -> Sequence[Operation]:
-        """What a change does to the other keys of the job, but for `_waits` and `_end_claims`.
+        """The operations that update a job's other keys for a change, except those of `_waits` and `_end_claims`.
 
-        `timers`: the new ones, by key. `expiry`: the lease of its document, if it is kept for a time.
+        `timers` has the new timers, by key. `expiry` is the lease of the document, if the job is kept for a limited
+        time.
         """
         operations: list[Operation] = [timer.put for timer in timers.values()] if timers else []
         if new.state in INDEXED_STATES or (old is not None and old.state in INDEXED_STATES):
@@ -462,7 +484,10 @@ class JobTable(JobReader):
         return operations
 
     def _delay_entries(self, job_id: str, ended_timers: Sequence[KeyValue], entry: bytes) -> Sequence[Operation]:
-        """What a change does to the index of delays. `entry`: the name of the job's new entry, if it gets one."""
+        """The operations that update the index of delays.
+
+        `entry` is the name of the job's new entry, if it gets one.
+        """
         key = self.delay_key(job_id)
         before = [entry_name(timer, job_id) for timer in ended_timers if timer.key == key]
         operations: list[Operation] = [Delete(self.prefix + name) for name in before if name not in (b"", entry)]
@@ -471,7 +496,7 @@ class JobTable(JobReader):
         return operations
 
     def removal(self, job: Job) -> Sequence[Operation]:
-        """What deletes a job that has ended: its document and its entries. Commit it only if the job is `unchanged`."""
+        """The operations that delete an ended job and its entries. Commit them only under the condition `unchanged`."""
         counted = count_changes(self.prefix, job, None) if job.max_failures else ()
         return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None), *counted]
 
@@ -487,13 +512,13 @@ class JobTable(JobReader):
         runs = [list(run) for are_claims, run in groupby(found.kvs, self._is_claim) if are_claims]
         if all(len(run) == 1 for run in runs):
             return [], [Delete(run[0].key) for run in runs]
-        # A job can have more workers than a transaction has operations. No other key may get into these ranges
-        # meanwhile.
+        # A job can have more workers than a transaction has operations, so delete the claims as ranges. The condition
+        # ensures that no other key was created in these ranges meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
         return [no_new_key], [Delete(run[0].key, run[-1].key + b"\0") for run in runs]
 
     def _new_timers(self, old: Job | None, new: Job) -> dict[bytes, float]:
-        """The keys that measure how long an attempt may take, or how long a job waits, and their seconds."""
+        """The timer keys that a change creates for limits, delays and `cron`, each with its duration in seconds."""
         timers: dict[bytes, float] = {}
         if new.state == RUNNING and (old is None or old.state != RUNNING):
             limits = {self.timer_key(new.id): new.run_limit, self.progress_key(new.id): new.progress_limit}
@@ -530,7 +555,7 @@ def _begins_cron(old: Job | None, new: Job) -> bool:
 
 
 def _ends_first_wait(old: Job, new: Job) -> bool:
-    """Whether the job is queued for its first attempt, and not by `release`."""
+    """Whether the change queues the job for its first attempt because a wait has ended, and not by `unblock`."""
     is_queued = old.state == SUBMITTED and new.state == QUEUED
     return is_queued and not (old.attempt or old.returns) and new.history[-1]["who"] == NO_WORKER
 
@@ -540,14 +565,16 @@ def _ends_claims(old: Job, new: Job) -> bool:
 
 
 def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
-    """Whether a key with the name of an entry in `s/` or `w/` is one. `is_named_by_job`: a decoded job accounts for it.
+    """Whether a key that is named like an entry in `s/` or `w/` really is an entry of this queue.
 
-    Any program may write an empty value, so such a key proves nothing by itself.
+    Any program may write an empty value, so such a key counts only with `is_named_by_job`, which says that a decoded
+    job refers to it.
     """
     return not entry.lease and (entry.value == INDEXED or (is_named_by_job and entry.value in (b"", ANY_END)))
 
 
 def is_claim(claim: KeyValue) -> Compare:
+    """The condition that this claim still exists."""
     return Compare([EQUAL, COMPARE_CREATE, claim.key, claim.create_revision, b""])
 
 
@@ -556,13 +583,14 @@ def _has_keys(answer: OperationResult) -> bool:
 
 
 def batches(changes: Iterable[Change], jobs_max: int = BATCH_JOBS_MAX) -> Iterator[list[Change]]:
-    """The changes in their order, in lists that fit into one transaction each."""
+    """Split the changes, in order, into lists that each fit into one transaction."""
     batch: list[Change] = []
     size_bytes = 0
     for change in changes:
         job = change.new
         waits = len(job.waits_for) + (0 if change.old is None else len(change.old.waits_for))
-        # A nested transaction may have only as many operations as the outer one leaves.
+        # A nested transaction may have only as many operations as the outer one leaves over. So a change with many
+        # operations gets a batch of its own.
         is_wide = waits + len(change.conditions) + len(change.also) > NESTED_OPERATIONS_MAX or job.workers > 1
         # Each new job with `cron` writes the queue's timer, and etcd refuses a transaction that writes a key twice.
         job_bytes = BATCH_BYTES_MAX if is_wide or job.cron else job_model.size_bytes_max(job)

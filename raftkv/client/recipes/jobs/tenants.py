@@ -1,6 +1,7 @@
-"""With users: which tenants a submitter may name.
+"""Checks which tenants a submitter may name in a cluster with users.
 
-The client checks this, because a job is only keys. It prevents mistakes, but a writer of the queue can forge it.
+The client makes this check, because to the cluster a job is only a set of keys. The check prevents mistakes, but any
+user who may write the queue can forge a tenant.
 """
 
 from contextlib import suppress
@@ -13,7 +14,10 @@ ROOT_ROLE: Final = "root"
 
 
 async def check_tenants(kv: ClientOperations, tenants: Iterable[str]) -> None:
-    """Raises PermissionDenied unless each is empty, the user or one of its roles. The role root may name any."""
+    """Raise PermissionDenied unless each tenant is empty, the user's name, or one of the user's roles.
+
+    A user with the role root may name any tenant.
+    """
     others = set(tenants) - {""}
     if not others or not (user := kv._user_name) or others == {user}:
         return
@@ -23,7 +27,7 @@ async def check_tenants(kv: ClientOperations, tenants: Iterable[str]) -> None:
     allowed = {user, *roles}
     if others <= allowed or ROOT_ROLE in roles:
         return
-    # A client can have a name, as that of its certificate, although the cluster requires no login.
+    # A client can have a user name, for example from its certificate, although the cluster requires no login.
     with suppress(PermissionDenied):
         if not (await kv.auth_status()).enabled:
             return

@@ -1,6 +1,6 @@
-"""The times of a cron expression in a time zone. cron.py makes the runs.
+"""Computes the times of a cron expression in a time zone. cron.py creates the runs.
 
-The parser is cronsim, of the extra `cron`. It is imported at the first use, because most clients do without it.
+The parser is cronsim, from the extra `cron`. It is imported at its first use, because most clients do not need it.
 """
 
 import re
@@ -31,7 +31,10 @@ def has_parser() -> bool:
 
 
 class Timetable:
-    """All times are in seconds since 1970. Raises InvalidRequest if this process cannot tell them."""
+    """The times of one cron expression, in seconds since 1970.
+
+    Raises InvalidRequest if the expression is not valid, or if this process lacks the parser or the time zone.
+    """
 
     def __init__(self, cron: str, zone: str) -> None:
         from zoneinfo import ZoneInfo
@@ -44,23 +47,23 @@ class Timetable:
         if not has_parser():
             raise InvalidRequest(f"cron needs the package cronsim: {INSTALL}")
         self._cron = cron
-        # For cronsim, `sun` is 0, and a range must not descend. Sunday is also 7.
+        # For cronsim, `sun` is 0 and a range must not descend. So a range that ends on Sunday is rewritten to end at 7.
         self._expression = " ".join([*fields[:4], _RANGE_TO_SUNDAY.sub(r"\1-7", fields[4])])
         try:
-            if zone == "localtime":  # a file of some systems, which means another zone on each machine
+            if zone == "localtime":  # some systems have this zone file, but it means a different zone on each machine
                 raise LookupError(zone)
             self._zone = ZoneInfo(zone)
         except (LookupError, ValueError, TypeError, OSError):
             raise InvalidRequest(f"zone {zone!r} is not known: use a name such as Europe/Berlin or UTC") from None
 
     def after(self, moment: float) -> float:
-        """The first time that is later than `moment`. Raises InvalidRequest."""
+        """The first scheduled time after `moment`. Raises InvalidRequest."""
         from datetime import datetime
 
         from cronsim import CronSim, CronSimError
 
         try:
-            # In the second pass through an hour that daylight saving repeats, cronsim begins with times of the first.
+            # When the end of daylight saving repeats an hour, cronsim begins with times of the first pass. Skip them.
             for found in CronSim(self._expression, datetime.fromtimestamp(moment, self._zone)):
                 if found.timestamp() > moment:
                     return found.timestamp()
@@ -69,7 +72,10 @@ class Timetable:
         raise InvalidRequest(f"cron {self._cron!r} names no day of the next 50 years")
 
     def latest(self, first: float, moment: float) -> float:
-        """The last time up to `moment`, given an earlier one. It bisects, because a year has 500,000 minutes."""
+        """The last scheduled time up to `moment`, given an earlier scheduled time `first`.
+
+        It bisects, because a year has 500,000 minutes.
+        """
         while (following := self.after(first)) <= moment:
             middle = (following + moment) / 2
             if (later := self.after(middle)) <= moment:
@@ -80,7 +86,7 @@ class Timetable:
 
 
 def in_zone(moment: float, zone: str) -> str:
-    """A time for people, as "Mon 2031-03-31 06:00 Europe/Berlin". It is in UTC if this machine lacks the zone."""
+    """Format a time as "Mon 2031-03-31 06:00 Europe/Berlin". It uses UTC if this machine lacks the zone."""
     from datetime import UTC, datetime
     from zoneinfo import ZoneInfo
 

@@ -1,10 +1,9 @@
-"""What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose
-time has come are queued.
+"""The background work of a job queue: it ends the attempts of lost workers, and queues the jobs that are due.
 
-The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`, or when to `queue_indexed`.
-Workers do it beside their work, too, one of them every few seconds, because the cluster may be one of etcd, or have an
-older leader. `NAME/tended` has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only
-causes an additional upkeep. What has to be done is decided by keys and leases alone, but for cron.py.
+The leader does this work (server/upkeep.py). The expiry of a lease tells it which job to `settle`, or when to
+`queue_indexed`. Workers do it too, one of them every few seconds, because the cluster may be etcd or have an older
+leader. `NAME/tended` holds the wall-clock time of the last upkeep by a worker; a wrong clock only causes an extra
+upkeep. Except in cron.py, keys and leases alone decide what has to be done.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
 that belong to them (keys.py).
@@ -40,12 +39,12 @@ from raftkv.errors import RaftKVError
 LAST_UPKEEP_KEY: Final = b"tended"
 DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
-"""Each upkeep checks so many dependencies, in turn. Usually the worker that completes a job tells its waiters."""
+"""Each upkeep checks this many dependencies, round robin. Usually the worker that ends a job notifies its waiters."""
 WAITS_READ: Final = 16
 QUEUED_AT_ONCE: Final = 16
-"""So many jobs of the index are queued in one transaction, which a member plans and applies without a pause."""
+"""This many delayed jobs are queued in one transaction, which a member plans and applies without yielding."""
 WORKER_STEPS_MAX: Final = 64
-"""A worker takes so many steps through the index in one upkeep, because its own claim waits meanwhile."""
+"""The most steps through the index of delays in one upkeep by a worker, whose own claim waits meanwhile."""
 
 
 class Step(NamedTuple):
@@ -65,7 +64,7 @@ class LastUpkeep(NamedTuple):
 
 
 def unpack_last_upkeep(entry: KeyValue) -> LastUpkeep | None:
-    """None if the key holds something else."""
+    """Decode `NAME/tended`. Returns None if the key holds something else."""
     try:
         match json.loads(entry.value):
             case [float(time_s), str(cursor)] if cursor == job_model.as_id(cursor.encode()):
@@ -93,16 +92,16 @@ class Upkeep:
         """Whether this client's last upkeep found running, delayed or waiting jobs."""
 
     def is_due(self, last_upkeep: KeyValue | None, upkeep_s: float, is_busy: bool) -> bool:
-        """Whether no worker has done it for a while.
+        """Whether this worker should run the upkeep, because no worker has run it for a while.
 
-        `last_upkeep` is the key `NAME/tended`, and `upkeep_s` is that of JobChoice. `is_busy` says that there are jobs
-        to claim. A new worker claims one first, because a thousand workers may start together.
+        `last_upkeep` is the key `NAME/tended`, and `upkeep_s` comes from JobChoice. `is_busy` says that there are jobs
+        to claim. A new worker then claims a job first, because a thousand workers may start together.
         """
         is_new, self._is_new = self._is_new, False
         now = monotonic()
         if now - self._last < UPKEEP_S or (is_busy and is_new):
             return False
-        # Not all workers should see at the same moment that it is time.
+        # Add jitter, so that the workers do not all find the upkeep due at the same moment.
         chance = os.urandom(1)[0] / 256
         if last_upkeep is None or (last := unpack_last_upkeep(last_upkeep)) is None:
             return chance < UPKEEP_S / upkeep_s
@@ -113,7 +112,7 @@ class Upkeep:
         return now - self._seen_at > patience
 
     async def run(self, last_upkeep: KeyValue | None) -> bool:
-        """Do it, unless another client begins now. Returns whether a job has changed."""
+        """Run the upkeep, unless another client has just begun it. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
         parts = b"r/", b"s/", b"w/", SWEEPS, b"raftkv.cron/job/"
@@ -125,7 +124,7 @@ class Upkeep:
             return False
         last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
         noted: Revision = 0
-        # If another program has a key of this name, the workers cannot take turns, and each has a cursor of its own.
+        # If another program uses this key, the workers cannot take turns, and each keeps its own cursor.
         if last is not None:
             self._cursor = last.cursor
             noted = await self._note(0 if last_upkeep is None else last_upkeep.mod_revision)
@@ -145,7 +144,10 @@ class Upkeep:
         return bool(ended or begun)
 
     async def _note(self, revision: Revision) -> Revision:
-        """Record an upkeep if its key still has this revision (0: missing). Returns the new revision, or else 0."""
+        """Record an upkeep in `NAME/tended`, if that key still has this mod revision (0 if it was missing).
+
+        Returns the new revision, or 0 if another client was faster.
+        """
         key = self._table.prefix + LAST_UPKEEP_KEY
         put = Put(key, json.dumps([round(float(time()), 3), self._cursor]))
         done = await self._table.kv.txn().if_(ModRevision(key) == revision).then(put).commit()
@@ -161,15 +163,18 @@ class Upkeep:
         return await self.look_at_leased()
 
     async def _check_cron(self) -> int:
-        """Make the runs of the jobs with `cron` that are due, unless the leader does it. Returns their number."""
+        """Create the due runs of the jobs with `cron`, unless the leader does that. Returns the number of runs."""
         return await CronCheck(self._table, is_leader=False).run(partial(let_tasks_run, self._table.kv))
 
     async def check_cron_as_leader(self, pause: Callable[[], Awaitable[None]]) -> None:
-        """Make those runs by this process's clock. `pause` lets other tasks run between two jobs."""
+        """Create the due runs of the jobs with `cron` by this process's clock.
+
+        `pause` lets other tasks run in between.
+        """
         await CronCheck(self._table, is_leader=True).run(pause)
 
     async def look_at_leased(self) -> Sequence[str]:
-        """As `look_at_all`, but for the index of delays and the jobs with `cron`."""
+        """Like `look_at_all`, but without the index of delays and the jobs with `cron`."""
         await self.queue_due()
         ended = await self.end_lost()
         await self._sweeps.keep_up(in_full=True)
@@ -179,16 +184,17 @@ class Upkeep:
         return ended
 
     async def announce(self, item: bytes) -> None:
-        """Tell the idle workers of a queue of items that the item with this key is free, unless it was removed."""
+        """For a queue of items: wake the idle workers because the item with this key is free, unless it was removed."""
         await self._table.kv.txn().if_(exists(item)).then(wake_workers(self._table.prefix)).commit()
 
     async def settle(self, job_id: str) -> Job | None:
-        """Change a job whose worker is lost, or whose time limit or delay has passed. None: nothing has to be done.
+        """Change a job whose worker is lost, or whose time limit or delay has passed.
 
-        If it does not exist any more, those that wait for it learn that.
+        Returns the changed job, or None if nothing had to be done. If the job no longer exists, its waiters are
+        notified.
 
-        Everything is read at one revision, and the job is changed only if it is still as it was then. So the member
-        that answers may be behind.
+        Everything is read at one revision, and the job is changed only if it is still as it was then. So it does no
+        harm if the member that answers is behind.
         """
         table = self._table
         keys = [
@@ -225,9 +231,12 @@ class Upkeep:
                 return changed
 
     async def end_lost(self) -> Sequence[str]:
-        """End the attempts that lack a worker or exceeded their run limit. Returns the ids of those jobs."""
+        """End the attempts that have lost a worker or exceeded their run or progress limit.
+
+        Returns the ids of the jobs.
+        """
         table, kv = self._table, self._table.kv
-        # Complete ranges at one revision: a claim that was left out would look like a lost worker.
+        # Read complete ranges at one revision, because a claim that was left out would look like a lost worker.
         running = await kv.range(prefix=table.prefix + b"r/")
         if not running.kvs:
             return []
@@ -251,7 +260,10 @@ class Upkeep:
         return ended
 
     async def _queue_indexed_for(self, steps_max: float) -> int:
-        """Take steps through the index of delays until no job is due. Returns how many were queued."""
+        """Step through the index of delays until no job is due, at most `steps_max` times.
+
+        Returns the number of jobs queued.
+        """
         queued = 0
         while steps_max > 0:
             step = await self.queue_indexed()
@@ -272,11 +284,13 @@ class Upkeep:
             if entry is None:
                 start = after(first)
                 continue
-            # The key that says that a bucket is open sorts before its entries.
+            # The key that marks a bucket as open sorts before its entries. So if an entry comes first, the bucket is
+            # closed.
             if entry.job_id:
                 step = await self._queue_bucket(entry.clock, first.key)
                 queued, wait_s = queued + step.queued, min(wait_s, step.wait_s)
-            start = table.prefix + delays.bucket_name(entry.clock) + b"0"  # behind all keys of this bucket
+            # "0" follows "/", so this skips the whole bucket.
+            start = table.prefix + delays.bucket_name(entry.clock) + b"0"
 
     def _entry_of(self, key: KeyValue) -> delays.Entry | None:
         entry = delays.decode(key.key[len(self._table.prefix) :])
@@ -284,7 +298,7 @@ class Upkeep:
         return None if is_foreign else entry
 
     async def _queue_bucket(self, clock: int, start: bytes) -> Step:
-        """As `queue_indexed`, for one bucket whose first entry is `start`."""
+        """Like `queue_indexed`, for one bucket whose first entry is `start`."""
         table = self._table
         bucket = table.prefix + delays.bucket_name(clock) + b"/"
         (found,) = await read(table.kv, page(bucket, start=start, limit=QUEUED_AT_ONCE))
@@ -294,7 +308,8 @@ class Upkeep:
         for key in found.kvs:
             if (entry := self._entry_of(key)) is None:
                 continue
-            # The time was rounded down: by etcd to seconds, and otherwise to milliseconds.
+            # `left_s` was rounded down, by etcd to seconds and by raftkv to milliseconds. Add that unit, so that no job
+            # is early.
             if left_s is not None and left_s + (0.001 if left_s % 1 else 1.0) > entry.left_s:
                 wait_s = max(left_s - entry.left_s, 0.0) + 0.002
                 break
@@ -315,7 +330,7 @@ class Upkeep:
             if named and job is not None and job.starts:
                 current.append(job)
                 continue
-            # An older client has cancelled, released or removed the job, or has given it another delay.
+            # An older client has cancelled, unblocked or removed the job, or has given it another delay.
             is_same = [ModRevision(kv.key) == kv.mod_revision for kv in (key, *named)]
             outdated.append(table.kv.txn().if_(*is_same).then(*(Delete(kv.key) for kv in (key, *named))))
         if outdated:
@@ -327,7 +342,7 @@ class Upkeep:
         return sum(job is not None for job in changed)
 
     async def queue_due(self) -> int:
-        """Queue the jobs whose key `d/ID` has ended with its lease. Returns how many there were."""
+        """Queue the jobs whose key `d/ID` has expired with its lease. Returns how many were queued."""
         table, begun = self._table, 0
         prefix = table.prefix + b"s/"
         counts = [Range(prefix=table.prefix + part, count_only=True) for part in (b"s/", b"d/")]
@@ -335,7 +350,7 @@ class Upkeep:
         due_left = delayed - waiting
         if due_left <= 0:
             return 0
-        # In most cases they come first. Those of a client whose clock is wrong can be anywhere.
+        # The due jobs usually come first in `s/`. But jobs from a client with a wrong clock can be anywhere.
         async for entries in pages(table.kv, prefix, limit=DUE_MAX, keys_only=True):
             ids = {kv.key: job_id for kv in entries if (job_id := job_model.id_of_delay_name(kv.key[len(prefix) :]))}
             timers = [Get(table.delay_key(job_id)) for job_id in ids.values()]
@@ -349,7 +364,10 @@ class Upkeep:
         return begun
 
     async def _queue(self, key: bytes, job_id: str) -> bool:
-        """Queue a job by its key in the index."""
+        """Queue the due job with this key in `s/`, or delete the key if it is stale.
+
+        Returns whether the job has changed.
+        """
         table = self._table
         if await self.settle(job_id) is not None:
             return True
@@ -357,19 +375,19 @@ class Upkeep:
         job = table.job_in(documents)
         is_current = job is not None and job.starts and key == table.prefix + b"s/" + job_model.delay_name(job)
         if entries.kvs and not is_current and is_own_entry(entries.kvs[0], is_named_by_job=job is not None):
-            await table.delete_unchanged(entries.kvs[0])  # a client of version 0.1 has released the job
+            await table.delete_unchanged(entries.kvs[0])  # a client of version 0.1 has unblocked the job
         return False
 
     async def _start(self, job: Job) -> Job | None:
-        """Queue a job whose time has come. None if it has changed meanwhile."""
+        """Queue a job whose delay has passed. Returns None if the job has changed meanwhile."""
         if job.every:
             return await self._repeat(job)
         return await self._table.write(job, _started(job))
 
     async def _repeat(self, job: Job) -> Job | None:
-        """Make the next job of one with `every`, unless the last one has not ended yet.
+        """Create the next run of a job with `every`. The run is skipped while the previous run has not ended.
 
-        None if it has changed meanwhile.
+        Returns the recurring job, or None if it has changed meanwhile.
         """
         table = self._table
         last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
@@ -383,9 +401,9 @@ class Upkeep:
         return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
 
     async def tell_some(self, cursor: str) -> str:
-        """Check some dependencies: a job can end or be removed without its waiters being told.
+        """Check some dependencies, because a job can end or be removed without its waiters being notified.
 
-        Begins behind `cursor`, and returns the next one, or "" at the end.
+        It begins after the id `cursor`, and returns the next cursor, or "" at the end.
         """
         table = self._table
         for _ in range(NEEDED_MAX):
@@ -396,9 +414,9 @@ class Upkeep:
         return cursor
 
     async def _needed_behind(self, cursor: str) -> str:
-        """The id of the next job in the index of needed jobs; "" at its end."""
+        """The id of the next dependency after `cursor` in the index `w/`, or "" at the end of the index."""
         table = self._table
-        start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # behind all keys of `cursor`
+        start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # skips all keys of `cursor`
         while True:
             (found,) = await read(table.kv, page(table.prefix + b"w/", start=start, limit=WAITS_READ, keys_only=True))
             for entry in found.kvs:
@@ -414,14 +432,15 @@ def _started(job: Job) -> Job:
 
 
 def lost_workers(count: int, job: Job) -> str:
-    """The error of an attempt that has lost so many workers."""
+    """The error message of an attempt that has lost `count` workers."""
     return "its worker was lost" if job.workers == 1 else f"{count} of its {job.workers} workers were lost"
 
 
 def next_start(job: Job) -> float:
-    """When a job with `every` is due again: a multiple of that after its first time, so that delays do not add up.
+    """When a job with `every` is due again.
 
-    Clocks may differ from the one that has set the last time. So it is never more than one interval from now.
+    The time is a whole number of intervals after the job's first time, so that delays do not accumulate. It is never
+    more than one interval from now, because this clock may differ from the clock that has set the last time.
     """
     now = time()
     intervals = max(1.0, (now - job.starts) // job.every + 1)

@@ -1,7 +1,7 @@
-"""Following jobs: the changes of one or of all, and the wait for the end of one.
+"""Watching jobs: the changes of one job or of all jobs, and waiting for a job to end.
 
-Each reads the jobs, and then watches from the revision of that read. The last change of a job is no place to start,
-because it may be older than the history. If the history is compacted during an outage, they read again.
+Each function reads the jobs, and then watches from the revision of that read. It cannot start at the job's last change,
+because that revision may be compacted. If the history is compacted during an outage, it reads again.
 """
 
 import json
@@ -20,7 +20,7 @@ from raftkv.errors import Compacted, JobNotFound, JobState, RaftKVError
 
 
 async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
-    """Each job that changes from now on. Of changes that were compacted meanwhile, the last one of each job."""
+    """Yield each job that changes from now on. If changes were compacted meanwhile, yield each changed job once."""
     prefix, deadline = table.prefix + b"j/", Deadline(None)
     seen: Revision = 0
     has_gap = False
@@ -47,7 +47,7 @@ async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
 
 
 async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
-    """The job now and after each change, until it ends or is removed. Raises JobNotFound if it does not exist."""
+    """Yield the job now and after each change, until it ends or is removed. Raises JobNotFound if it does not exist."""
     deadline = Deadline(None)
     seen: Revision = 0
     while True:
@@ -78,7 +78,7 @@ async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
 
 
 async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]]) -> Job:
-    """See `wait` of the queue. `reap` does the upkeep of the queue."""
+    """Implements `wait` of the queue. `reap` runs the upkeep of the queue."""
     deadline = Deadline(None)
     while True:
         try:
@@ -90,7 +90,7 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
             if any(is_label_entry(other) for each in known.values() for other in each.waits_for):
                 return await _wait_behind_labels(table, job_id)
             if any(other not in known for each in known.values() for other in each.waits_for):
-                await reap()  # a dependency was removed, and nobody has told the job that waits for it
+                await reap()  # a dependency was removed, and its waiter was not notified
             if (ended := await _follow(table, job_id, known, revision)) is not None:
                 return ended
         except Compacted:
@@ -100,7 +100,7 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
 
 
 async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
-    """As `wait_for_end`, for a job that may wait for too many others to read them one by one."""
+    """Like `wait_for_end`, for a job that waits by label, possibly for too many jobs to read them one by one."""
     seen: dict[str, Job] = {}
 
     def is_chosen(job: Job) -> bool:
@@ -121,7 +121,10 @@ async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
 
 
 async def _read(table: JobTable, job_id: str) -> tuple[Job, Revision]:
-    """The job and the revision of the read. Raises JobNotFound, or InvalidRequest when its key holds something else."""
+    """Return the job and the revision of the read.
+
+    Raises JobNotFound, or InvalidRequest if the job's key holds something else.
+    """
     while True:
         done = await table.kv.txn().then(Get(table.job_key(job_id))).commit()
         if (job := table.job_in(ranges_of(done)[0])) is not None:
@@ -130,7 +133,7 @@ async def _read(table: JobTable, job_id: str) -> tuple[Job, Revision]:
 
 
 async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> dict[str, Job]:
-    """The job and all that it waits for, also through others, by id. Each is read once."""
+    """Return the job and all its direct and indirect unfinished dependencies, by id. Each job is read once."""
     known, level = {job.id: job}, [job]
     while ids := sorted({other for each in level for other in each.waits_for if other not in known}):
         level = [found for found in await table.find_all(ids, revision) if found is not None]
@@ -139,7 +142,10 @@ async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> d
 
 
 async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision: Revision) -> Job | None:
-    """Keep `known` up to date until the job has ended, and return it. None: the jobs have to be read again."""
+    """Keep `known` up to date until the job has ended, and return the job.
+
+    Returns None if the jobs have to be read again.
+    """
     ids = {table.job_key(each): each for each in known}
     # One watch serves any number of dependencies. The changes of the other jobs in its range are not decoded.
     async with table.kv.watch(min(ids), max(ids) + b"\0", start_revision=revision + 1) as watch:
@@ -150,9 +156,9 @@ async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision:
                     continue
                 before, job = known[ids[event.key]], table.job_of(event.kv)
                 if job is None and before.has_ended:
-                    continue  # it is not kept any longer, and how it has ended is known
+                    continue  # the job has expired or was removed, but its final state is known
                 if job is None or not {*job.waits_for} <= {*before.waits_for}:
-                    return None  # it was deleted, or waits for more after a retry
+                    return None  # the job was deleted, or has more dependencies after a retry
                 known[job.id] = job
                 has_failure |= job.has_ended and job.state != SUCCEEDED
             job = known[job_id]
@@ -161,12 +167,12 @@ async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision:
             if has_failure:
                 _check_can_start(job, known)
             if len(ids) > 1 and not job.waits_for:
-                return None  # from now on its own key is enough
+                return None  # from now on, a watch of the job's own key is enough
     return None
 
 
 def _check_can_start(job: Job, known: Mapping[str, Job]) -> None:
-    """Raises JobState if the job, or one that it waits for, needs a job that has ended without success."""
+    """Raise JobState if the job, or one of its dependencies, needs a job that has ended without success."""
     waiting, visited = [job], {job.id}
     for each in waiting:
         needs = set(each.needs)

@@ -1,4 +1,7 @@
-"""One call of `work`, as those see it that end it: signals, the program's event, `close`, and the wait for a job."""
+"""The state of one call of `work`, shared with everything that can stop it.
+
+Signals, the program's stop event and `close` stop a call, and the wait for a job checks whether it was stopped.
+"""
 
 import os
 import threading
@@ -27,28 +30,28 @@ class WorkCall:
         self._loop = _running_loop(kv)
         self.client: Any = cast(Any, kv).kv if is_blocking(kv) else kv
         self.is_signalled = False
-        """Whether SIGTERM or Ctrl-C has reached it."""
+        """Whether the call has received SIGTERM or Ctrl-C."""
         self.process_id = os.getpid()
         self.ended = new_event(kv)
         self.closes = is_blocking(kv)
-        """Whether it revokes the worker's lease at its end."""
+        """Whether the call revokes the worker's lease when it ends."""
         self.closes_client = False
-        """Whether it closes the client at its end, for a caller of `close` that could not wait for it."""
+        """Whether the call closes the client when it ends, on behalf of a `close` that could not wait for it."""
         self.idle: IdleWorker | None = None
-        """Its latest wait for a job."""
+        """The call's latest wait for a job."""
         self.slots: Slots | None = None
         self.batcher: Batcher | None = None
-        """None with one slot: there is nothing to combine, and its jobs start strictly in order."""
+        """None if the call has only one slot. Then there is nothing to batch, and its jobs start strictly in order."""
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it claims no more jobs. That stays so when the program clears its event."""
+        """Whether the call claims no more jobs. It stays stopped even if the program clears its event."""
         if self._stop is not None and self._stop.is_set():
             self._is_stopped = True
         return self._is_stopped
 
     def stop(self) -> None:
-        """Takes no lock, so a signal handler can call it."""
+        """Stop claiming jobs. This takes no lock, so a signal handler can call it."""
         self._is_stopped = True
 
     def on_signal(self) -> None:
@@ -56,7 +59,7 @@ class WorkCall:
         self.stop()
 
     def begin(self) -> None:
-        """From now on, closing the client ends this call first."""
+        """Register the call, so that closing the client ends the call first."""
         self.client._end_work = _end_calls_blocking if is_blocking(self._kv) else _end_calls
         _calls.add(self)
 
@@ -66,16 +69,20 @@ class WorkCall:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether it runs in this process and, with asyncio, in this event loop."""
+        """Whether the call runs in this process and, with asyncio, in this event loop."""
         return self.process_id == os.getpid() and self._loop is _running_loop(self._kv)
 
     @property
     def waits_for_caller(self) -> bool:
-        """Whether the caller is one of its handlers, or a signal handler inside of it."""
+        """Whether the call cannot end before the caller returns.
+
+        That is so if the caller is one of its job handlers, or a signal handler that has interrupted the call's own
+        thread.
+        """
         return handling_for.get() is self or (is_blocking(self._kv) and threading.current_thread() is self._thread)
 
     async def wait(self) -> None:
-        """Wait for its end, unless the caller is a signal handler inside of it."""
+        """Wait until the call ends, unless the caller is a signal handler in the call's own thread."""
         if not is_blocking(self._kv):
             await self.ended.wait()
         elif threading.current_thread() is not self._thread:
@@ -83,7 +90,7 @@ class WorkCall:
 
 
 _calls: set[WorkCall] = set()
-"""Those that run, of all clients."""
+"""The running calls of all clients."""
 claiming_for: ContextVar[WorkCall | None] = ContextVar("claiming_for", default=None)
 """The call for which this thread or task claims a job."""
 handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=None)
@@ -99,9 +106,9 @@ def _running_loop(kv: ClientOperations) -> object:
 
 
 async def _end_calls(client: object) -> bool:
-    """Stop the calls of a client that is being closed, and wait for their end.
+    """Stop the calls of a client that is being closed, and wait until they end.
 
-    Returns False if one of them waits for the caller. That one closes the client at its end.
+    Returns False if one of them cannot end before the caller returns. That call then closes the client when it ends.
     """
     calls = [call for call in list(_calls) if call.client is client and call.is_reachable]
     for call in calls:

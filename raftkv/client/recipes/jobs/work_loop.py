@@ -1,11 +1,11 @@
-"""Workers that do job after job: `kv.jobs("merges").work(handler)`, in threads or in tasks of asyncio.
+"""The loop of `kv.jobs("merges").work(handler)`, which runs job after job in threads or in asyncio tasks.
 
-A call has `concurrency` slots. While one is free, a claimer waits for a job (claiming.py). Each job runs in a thread or
-task of its own. While the queue has plain jobs, the report of one also claims its successor (batching.py).
+A call has `concurrency` slots. While a slot is free, a claimer waits for a job (claiming.py). Each job runs in its own
+thread or task. While the queue has plain jobs, the report of one job also claims the next (batching.py).
 
-The caller only supervises, so that it can always react to a stop. A stop has four steps:
-1. No more jobs are claimed, and `stopping` of each claim is set.
-2. Handlers that still run after `grace` seconds are told by `lost`, and those of asyncio are cancelled.
+The calling thread or task only supervises, so that it can always react to a stop. A stop has four steps:
+1. No more jobs are claimed, and `stopping` is set on each claim.
+2. If a handler still runs after `grace` seconds, `lost` is set on its claim, and an asyncio handler is cancelled.
 3. The job of a handler that has stopped early is given back, but only when that handler has ended.
 4. `work` returns.
 """
@@ -54,9 +54,9 @@ if TYPE_CHECKING:
     import asyncio
 
 POLL_S: Final = 0.1
-"""How often the caller checks for a stop. It cannot wait for the program's event and for its own ones at once."""
+"""How often the supervisor polls for a stop. It cannot wait for the program's event and its own events at once."""
 RETRY_S: Final = 1.0
-"""How soon a worker with a `timeout` looks for a job again while others of its jobs still run."""
+"""How soon a worker with a `timeout` tries to claim again while some of its jobs still run."""
 
 HandlerResult: TypeAlias = str | bytes | float | Mapping[Any, object] | Sequence[object] | None
 """What a handler returns. It is not `object`, so that type checkers refuse coroutines and generators."""
@@ -137,7 +137,7 @@ class _Queue(Protocol):
 
 
 class _WrongHandler(TypeError):
-    """No job could succeed with this handler, so it ends the worker instead of failing job after job."""
+    """Raised for a handler with which no job could succeed. It ends the worker instead of failing every job."""
 
 
 def _check(handler: object, concurrency: int, grace: float, stop: object) -> None:
@@ -153,7 +153,10 @@ def _check(handler: object, concurrency: int, grace: float, stop: object) -> Non
 
 
 def _on_returned(claim: _AsyncClaim, result: object) -> None:
-    """Make it the result of the job. Raises _WrongHandler if it stands for work that has not run."""
+    """Make the handler's return value the result of the job.
+
+    Raises _WrongHandler if it is an awaitable or a generator, whose work has not run.
+    """
     if result is not None and (
         inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)
     ):
@@ -168,9 +171,9 @@ def _on_returned(claim: _AsyncClaim, result: object) -> None:
 
 
 def _as_failure(error: BaseException) -> BaseException:
-    """What a handler has raised, as its claim's block has to see it.
+    """Convert what a handler has raised into the error that the claim's `with` block should see.
 
-    A cancellation that the worker has not caused comes from a task of the handler's own, and fails the attempt.
+    A cancellation that the worker has not caused comes from one of the handler's own tasks, and fails the attempt.
     """
     if not is_interrupt(error) or isinstance(error, (KeyboardInterrupt, SystemExit)):
         return error
@@ -180,7 +183,10 @@ def _as_failure(error: BaseException) -> BaseException:
 
 
 def _on_raised(claim: _AsyncClaim, error: BaseException, call: WorkCall) -> None:
-    """A signal for the whole process group also ends the handler's children. That is no fault of the job."""
+    """Give the job back, instead of failing it, if its handler has raised an error after a signal.
+
+    A signal to the whole process group also ends the handler's child processes, which is not the job's fault.
+    """
     if call.is_signalled and claim._is_unreported and not (is_success(error) or claim._was_stopped):
         claim._is_cut_short = True
         warn("job %s is given back, because its handler has failed after a signal: %s", claim.id, as_text(error))
@@ -207,13 +213,16 @@ def _take_back(claims: Collection[_AsyncClaim], grace: float) -> None:
 
 
 def _may_try_again(error: RaftKVError, is_busy: bool) -> bool:
-    """Whether this error of `claim` only says that its timeout is over. An outage must not stop jobs that run."""
+    """Whether an error of `claim` is treated as an expired timeout.
+
+    While jobs run, an outage is too, because it must not stop them.
+    """
     return isinstance(error, NotAcquired) or (is_busy and is_temporary(error))
 
 
 @contextmanager
 def _running(jobs: _AsyncQueue[Any], call: WorkCall, signals: bool) -> Iterator[None]:
-    from raftkv.client.recipes.jobs.signals import listening  # only now, because it adds hooks to each fork
+    from raftkv.client.recipes.jobs.signals import listening  # imported late, because it adds hooks to each fork
 
     jobs._work_calls.add(call)
     try:
@@ -226,14 +235,14 @@ def _running(jobs: _AsyncQueue[Any], call: WorkCall, signals: bool) -> Iterator[
 
 
 async def _close_if_last(jobs: _AsyncQueue[Any], call: WorkCall) -> None:
-    """The calls of one object share its lease."""
+    """Close `jobs` if this call closes it and is its last call. All calls of one object share that object's lease."""
     jobs._work_calls.discard(call)
     if call.closes and not any(other.process_id == os.getpid() for other in list(jobs._work_calls)):
         await jobs.close()
 
 
 def _overrides_claim(jobs: object) -> bool:
-    """Whether the program has a `claim` of its own. Then each job has to come from that method, and not in a batch."""
+    """Whether the program has overridden `claim`. Then each job has to come from that method, and not from a batch."""
     return sum("claim" in vars(each) for each in (jobs, *type(jobs).__mro__)) > 1
 
 
@@ -253,7 +262,7 @@ def work(
     stop: StopEvent | None,
     signals: bool,
 ) -> None:
-    """As Jobs.work."""
+    """Implements Jobs.work."""
     _check(handler, concurrency, grace, stop)
     if inspect.iscoroutinefunction(handler):
         raise TypeError(
@@ -295,15 +304,15 @@ class _Threads(Generic[C]):
         """How many jobs have ended."""
         self._is_claiming = True
         self._wake_ups: Queue[None] = Queue()
-        """Ends a wait of the caller."""
+        """An item in this queue wakes the supervisor."""
         self._unchecked: set[_AsyncClaim] = set()
-        """The claims whose handlers have failed, until the caller has checked for signals."""
+        """The claims whose handlers have failed, and which wait until the supervisor has handled pending signals."""
         self._error: BaseException | None = None
         self._calls_claim = _overrides_claim(jobs)
         if not self._calls_claim:
             _attach(self, jobs._async, call)
 
-    # As `Slots` describes them.
+    # The methods of the protocol `Slots`.
 
     @property
     def free(self) -> int:
@@ -335,7 +344,7 @@ class _Threads(Generic[C]):
             return has_started
 
     def _start_handler(self, claim: C) -> bool:
-        """False if the call has stopped: then the caller gives the job back."""
+        """Start the job's thread. Returns False if the call has stopped. The caller must then give the job back."""
         with self._changed:
             if self._call.is_stopped:
                 return False
@@ -349,9 +358,9 @@ class _Threads(Generic[C]):
             return True
 
     def on_next_job(self, *, starts_in_batch: bool, is_shared: bool) -> None:
-        """There is one claimer for every kind of job."""
+        """Do nothing: the blocking client has a single claimer, whatever the kind of job."""
 
-    # The caller.
+    # The supervisor, which runs in the thread that has called `work`.
 
     def supervise(self, grace: float) -> None:
         try:
@@ -365,12 +374,17 @@ class _Threads(Generic[C]):
             raise self._error
 
     def _wait(self, seconds: float) -> None:
-        # Not by an event: raftkv.testing takes its timeout for a sleep, and would not let time pass fast.
+        # This uses a queue, because raftkv.testing takes an event's timeout for a sleep, and would not let time pass
+        # fast.
         with suppress(Empty):
             self._wake_ups.get(timeout=seconds)
 
     def _check_signals(self, claim: _AsyncClaim) -> None:
-        """Python handles a signal only when the main thread runs, which can be after a child has ended by it."""
+        """Wait until the supervisor has run, so that a pending signal is handled before the handler's error is judged.
+
+        Python handles a signal only when the main thread runs. That can be after the same signal has ended a child
+        process of the handler.
+        """
         with self._changed:
             self._unchecked.add(claim)
             self._wake_ups.put(None)
@@ -383,7 +397,7 @@ class _Threads(Generic[C]):
                 self._changed.notify_all()
 
     def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
-        # Daemons, so that a second Ctrl-C ends the program.
+        # The threads are daemons, so that a second Ctrl-C ends the program.
         threading.Thread(target=self._context.copy().run, args=(target, *arguments), name=name, daemon=True).start()
 
     def _stop(self, grace: float) -> None:
@@ -405,10 +419,13 @@ class _Threads(Generic[C]):
         run(_close_if_last(jobs, self._call))
 
     async def _wake_claimer(self) -> None:
-        """End the request in which it waits: a coordinator waits for the wake-up key, any other for its own key."""
+        """End the claimer's wait.
+
+        A coordinator waits for the wake-up key, and any other worker waits for its own key.
+        """
         jobs = self._jobs._async
         if self._call.idle is not None:
-            with suppress(RaftKVError):  # it also polls
+            with suppress(RaftKVError):  # the claimer also polls
                 await jobs.kv.txn().then(wake_workers(jobs._prefix)).commit()
             await self._call.idle.leave()
 
@@ -427,7 +444,7 @@ class _Threads(Generic[C]):
             self._wake_ups.put(None)
 
     def _claim_next(self) -> bool:
-        """False when no more jobs are to be claimed."""
+        """Wait for a free slot and fill it. Returns False when no more jobs are to be claimed."""
         call, changed = self._call, self._changed
         with changed:
             changed.wait_for(lambda: self.free > 0 or call.is_stopped)
@@ -443,7 +460,7 @@ class _Threads(Generic[C]):
             return True
         except RaftKVError as error:
             with changed:
-                # The end of a job can queue others: its next attempt, or those that need it.
+                # Keep trying while jobs run: the end of a job can queue its next attempt, or the jobs that need it.
                 is_busy = bool(self._running) or self._ended != ended
                 if not _may_try_again(error, is_busy):
                     raise
@@ -487,7 +504,11 @@ async def work_async(
     stop: StopEvent | None,
     signals: bool,
 ) -> None:
-    """As AsyncJobs.work. Only `work` needs `claim_class`, but its call is generated from the call of this function."""
+    """Implements AsyncJobs.work.
+
+    `claim_class` is unused here. Only `work` needs it, but the blocking client's call of `work` is generated from the
+    call of this function.
+    """
     _check(handler, concurrency, grace, stop)
     call = WorkCall(jobs.kv, stop)
     try:
@@ -502,7 +523,10 @@ async def work_async(
 
 
 class _Tasks(Generic[A]):
-    """The slots of asyncio. Each claimer is a task. So is each job, which runs its handler in a further task."""
+    """The slots of the asyncio client.
+
+    Each claimer and each job is a task, and a job runs its handler in another task.
+    """
 
     def __init__(
         self,
@@ -519,7 +543,7 @@ class _Tasks(Generic[A]):
         self._timeout = timeout
         self._call = call
         self._running: dict[A, asyncio.Task[BaseException | None] | None] = {}
-        """The claims in their blocks, with the task of the handler once it exists."""
+        """The claims of the running jobs, each with the task of its handler once that task exists."""
         self.concurrency = concurrency
         self._reserved = 0
         self._context = copy_context()
@@ -536,7 +560,7 @@ class _Tasks(Generic[A]):
         if not self._calls_claim:
             _attach(self, jobs, call)
 
-    # As `Slots` describes them.
+    # The methods of the protocol `Slots`.
 
     @property
     def free(self) -> int:
@@ -570,7 +594,7 @@ class _Tasks(Generic[A]):
         self._is_batched = starts_in_batch and not self._has_shared_jobs
         self._add_claimers()
 
-    # The caller.
+    # The supervisor, which runs in the task that has called `work`.
 
     async def supervise(self, grace: float) -> None:
         import asyncio
@@ -594,7 +618,8 @@ class _Tasks(Generic[A]):
             self._call.stop()
             for claim in self._running:
                 claim._stopping.set()
-            # A task that is cancelled before its first step would not give its job back. This runs after that step.
+            # A task that is cancelled before its first step would not give its job back. `call_soon` cancels after that
+            # step.
             for task in self._claimers | self._job_tasks:
                 task.get_loop().call_soon(task.cancel)
             await wait_to_end([*self._claimers, *self._job_tasks])
@@ -645,7 +670,7 @@ class _Tasks(Generic[A]):
                 else:
                     self._start_handler(claim)
         except RaftKVError as error:
-            # The end of a job can queue others: its next attempt, or those that need it.
+            # Keep trying while jobs run: the end of a job can queue its next attempt, or the jobs that need it.
             is_busy = bool(self._running) or next_end.done()
             if not _may_try_again(error, is_busy):
                 raise
@@ -655,7 +680,7 @@ class _Tasks(Generic[A]):
         self._reserved -= 1
         if is_busy:
             self._add_claimers()
-        elif not self._claimers:  # otherwise another one may be about to get a job
+        elif not self._claimers:  # otherwise another claimer may be about to get a job
             self._stop()
 
     async def _run_job(self, claim: A) -> None:
@@ -678,17 +703,20 @@ class _Tasks(Generic[A]):
         self._add_claimers()
 
     async def _do(self, claim: A) -> None:
-        """Run the handler to its end, whatever happens. Raises what it has raised."""
+        """Run the handler, and wait for its end even if the claim is lost or this task is cancelled.
+
+        Raises what the handler has raised.
+        """
         import asyncio
 
-        if self._call.is_stopped:  # while the job was being claimed
+        if self._call.is_stopped:  # the call was stopped while the job was being claimed
             claim._is_cut_short = True
             return
         mark = object()
         task = self._running[claim] = asyncio.create_task(self._handle(claim, mark))
         lost = None
         try:
-            await asyncio.sleep(0)  # the first step of the handler. If it is the only one, no timer is needed
+            await asyncio.sleep(0)  # lets the handler take its first step: if it then is done, no timer is needed
             if not task.done():
                 await asyncio.wait([task], timeout=WATCHED_AFTER_S)  # a short job needs no watch
             if not task.done():
@@ -704,7 +732,7 @@ class _Tasks(Generic[A]):
                 if not task.done():
                     await wait_to_end([task])
             finally:
-                # No next attempt may start while a call of `asyncio.to_thread` by this one still runs.
+                # The next attempt must not start while a thread from this handler's `asyncio.to_thread` still runs.
                 if claim._is_cut_short or task.cancelled() or not task.done() or is_interrupt(task.result()):
                     if threads := running_threads(mark):
                         claim._take_back()  # a thread learns of the cancellation only by `lost`
@@ -717,7 +745,10 @@ class _Tasks(Generic[A]):
             raise _as_failure(error)
 
     async def _handle(self, claim: A, mark: object) -> BaseException | None:
-        """Returns what the handler has raised: SystemExit out of a task would end the loop before the report."""
+        """Call the handler, and return the exception that it has raised, if any.
+
+        A SystemExit that escaped from the task would end the event loop before the job is reported.
+        """
         handler_mark.set(mark)
         claiming_for.set(None)
         handling_for.set(self._call)
@@ -726,7 +757,8 @@ class _Tasks(Generic[A]):
                 called = cast(object, self._handler(claim))  # a program without a type checker can pass any function
                 result = await called if inspect.isawaitable(called) else called
             _on_returned(claim, result)
-            # Only its result tells a plain function from a lambda around a coroutine. Its work is done by now.
+            # Only the return value distinguishes a plain function from a lambda that returns a coroutine. A plain
+            # function has done its work by now, so its result counts, and then the worker stops.
             if not inspect.isawaitable(called):
                 self._refuse(
                     "the handler is a plain function, which blocks the event loop: use an `async def`, "
@@ -737,7 +769,7 @@ class _Tasks(Generic[A]):
         return None
 
     def _cancel_handler(self, claim: A) -> None:
-        """Only once, so that it can clean up."""
+        """Cancel the handler of a claim, but only once, so that its cleanup is not interrupted."""
         task = self._running[claim]
         if task is not None and not task.done() and not claim._is_cut_short:
             claim._is_cut_short = True

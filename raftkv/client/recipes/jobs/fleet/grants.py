@@ -1,11 +1,11 @@
-"""The placer's requests of a pool, on behalf of the queued jobs.
+"""The requests that the placer makes to a pool on behalf of the queued jobs.
 
 A request belongs to a kind of job, not to one job: the first job of that kind starts with the first grant. So a sweep
-of any size has few requests, and a job that is cancelled or overtaken costs its tenant no place in the pool.
+of any size needs few requests, and a job that is cancelled or overtaken does not cost its tenant a place in the pool.
 
-Each request has a lease of its own, which its present holder renews: the placer while it waits, the next
-placer after a failure, and the job's machines from the start on. The key `g/KIND/LEASE` decides between a start and
-a withdrawal: the start writes a value into it, and the withdrawal deletes it only if it has none.
+Each request has its own lease, which its current holder renews: the placer while the request waits, the next placer
+after a failure, and the job's machines once the job has started. The key `g/KIND/LEASE` decides the race between a
+start and a withdrawal: the start writes a value into the key, and the withdrawal deletes it only if it is empty.
 """
 
 import asyncio
@@ -44,15 +44,18 @@ from raftkv.errors import (
 from raftkv.wire.pools import grant_key
 
 JOBS: Final = "jobs"
-"""Each job takes one of this resource, if the pool has it."""
+"""Each job takes one unit of this resource, if the pool has it."""
 AHEAD_MAX: Final = 16
-"""So many requests of one line are made in advance. When a large job ends, its owner's small ones can use the room."""
+"""How many requests are made in advance for one line (see `wanted_requests`).
+
+When a large job ends, several small jobs of the same owner can then use the room.
+"""
 REFUSED_S: Final = 10.0
 """How long the placer waits after a refusal until it asks again for that kind."""
 
 
 def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
-    """What a job takes of the resources that the pool counts. If that is nothing, it needs no grant."""
+    """What a job of this kind takes of the resources that the pool counts. If that is nothing, it needs no grant."""
     amounts = used_by(dict(kind.resources))
     demand = {name: math.ceil(amount * kind.workers) for name, amount in amounts.items() if name in pool.capacity}
     if JOBS in pool.capacity:
@@ -61,10 +64,10 @@ def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
 
 
 def wanted_requests(mirror: Mirror, lines: Iterable[Sequence[Kind]], placed: Mapping[Kind, int]) -> dict[Kind, int]:
-    """How many requests each kind should have. `placed` counts its jobs that have a grant and room.
+    """How many requests each kind should have. `placed` counts the jobs of each kind that have a grant and room.
 
-    A line has the kinds of one owner that compete for the same resources. Only its first jobs have requests, so the
-    pool, which goes by their age, grants them in about the order of the queue.
+    A line consists of the kinds of one owner that compete for the same resources. Only the first jobs of a line have
+    requests. The pool grants older requests first, so the jobs get their grants in about the order of the queue.
     """
     wanted: Counter[Kind] = Counter()
     for kinds in lines:
@@ -75,12 +78,18 @@ def wanted_requests(mirror: Mirror, lines: Iterable[Sequence[Kind]], placed: Map
 
 
 async def share_lease(kv: ClientOperations, lease_id: int, ttl: float) -> LeaseHandle:
-    """Keep the lease of a request alive beside others. `end` of the result stops that, and does not revoke it."""
+    """Keep the lease of a request alive, as other machines may do too.
+
+    Calling `end` on the result stops the renewals, but does not revoke the lease.
+    """
     return await LeaseHandle.enter(kv, kv.lease(ttl, shared_id=lease_id), "the grant of a job")
 
 
 async def restart_run_limit(kv: ClientOperations, grant: GrantRecord) -> bool:
-    """Let the pool's `max_run` count from now, because a grant can wait long for a machine. False if it has ended."""
+    """Restart the pool's `max_run`, because a grant can wait long for a machine.
+
+    Returns False if the grant has ended.
+    """
     name = request_id(grant.lease)
     entry = await kv.get_kv(grant_key(name))
     if entry is None or entry.create_revision != grant.token:
@@ -92,19 +101,23 @@ async def restart_run_limit(kv: ClientOperations, grant: GrantRecord) -> bool:
             await kv._write(pool_requests.ask(name, grant.lease, record["demand"], options), None)
         except PoolRequestNotFound:
             return False
-        except Unsupported:  # with members before 0.3.2 it counts from the grant
+        except Unsupported:  # with members before 0.3.2, `max_run` counts from the grant
             pass
     return True
 
 
 async def revoke(kv: ClientOperations, lease_id: int) -> None:
-    """Unlike `revoke_all` it raises after an outage, so that the caller repeats it: the grant blocks other requests."""
+    """Revoke a request's lease.
+
+    Unlike `revoke_all`, this raises in an outage, so that the caller retries: a grant that is left over blocks other
+    requests.
+    """
     with suppress(LeaseNotFound):
         await kv.lease_revoke(lease_id)
 
 
 async def withdraw_unused_requests(kv: ClientOperations, keys: FleetKeys) -> None:
-    """For a machine that stops: if it was the last one of its queue, no placer will take over the requests."""
+    """Withdraw the unused requests if the queue has no machine left, because then no placer will take them over."""
     no_machine = CreateRevision(keys.machines, prefix=True) == 0
     for entry in await kv.get_prefix(keys.requests):
         if entry.lease and not entry.value:
@@ -116,19 +129,19 @@ async def withdraw_unused_requests(kv: ClientOperations, keys: FleetKeys) -> Non
 
 @dataclass
 class Request:
-    """A request of the pool that no job has started with."""
+    """A request to the pool that no job has started with yet."""
 
     kind_id: str
     lease: int
     is_recorded: bool = False
-    """Whether the mirror has had its key."""
+    """Whether the mirror has seen the request's key."""
     task: "asyncio.Task[None] | None" = None
     avoid: Sequence[str] = ()
     token: Revision = 0
-    """0 while it waits."""
+    """The token of the grant, or 0 while the request waits."""
     machine: str = ""
     is_over: bool = False
-    """Whether it was refused, has ended, or is not needed any more."""
+    """Whether the request was refused, has ended, or is no longer needed."""
 
     @property
     def grant(self) -> GrantRecord:
@@ -148,9 +161,9 @@ class Requests:
         self._ttl = ttl
         self._changed = changed
         self._requests: dict[int, Request] = {}
-        """By lease, the oldest one first."""
+        """The requests by lease, oldest first."""
         self._withdrawn: set[int] = set()
-        """Those whose keys the mirror may still have."""
+        """The leases of the withdrawn requests whose keys the mirror may still have."""
         self._refused_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
         """Why the last request of a kind was refused, by the id of the kind."""
@@ -172,7 +185,10 @@ class Requests:
                 self._requests[lease] = Request(kind_id, lease, is_recorded=True)
 
     def by_kind(self) -> dict[str, list[Request]]:
-        """The requests by the id of their kind: first the granted ones in their turns, then the oldest ones."""
+        """The requests by the id of their kind.
+
+        Granted requests come first, in turn order, and then the oldest ones.
+        """
         found: dict[str, list[Request]] = {}
         granted = sorted((one for one in self._requests.values() if one.token), key=lambda one: (one.token, one.lease))
         for request in (*granted, *(one for one in self._requests.values() if not one.token)):
@@ -181,25 +197,25 @@ class Requests:
         return found
 
     def refuse(self, request: Request, reason: str) -> None:
-        """Give up a request, and make no other one of its kind for a while."""
+        """Give up a request, and make no other request of its kind for a while."""
         request.is_over = True
         self.refusals[request.kind_id], self._refused_at[request.kind_id] = reason, monotonic()
 
     async def adjust(
         self, wanted: Mapping[Kind, int], avoid: Mapping[Kind, Sequence[str]], pool: PoolInfo, *, withdraws: bool
     ) -> None:
-        """Make requests until each kind has as many as wanted. With `withdraws`, withdraw those that are too many."""
+        """Make requests until each kind has as many as wanted. With `withdraws`, also withdraw the surplus requests."""
         present, ids = self.by_kind(), {kind: kind.id for kind, count in wanted.items() if count}
         for kind_id in self.refusals.keys() - ids.values():
             del self.refusals[kind_id], self._refused_at[kind_id]
-        # One request of each kind in turn, because a pool with room grants them in the order in which they arrive.
+        # Alternate between the kinds, because a pool with room grants requests in the order in which they arrive.
         for number in range(max(wanted.values(), default=0)):
             for kind, kind_id in ids.items():
                 own = present.setdefault(kind_id, [])
                 if number >= wanted[kind]:
                     continue
                 if number >= len(own):
-                    # After a refusal, a single request finds out whether its cause is gone.
+                    # After a refusal, only one request probes whether the cause is gone.
                     if kind_id in self.refusals and (own or monotonic() < self._refused_at[kind_id] + REFUSED_S):
                         continue
                     own.append(Request(kind_id, draw_lease_id()))
@@ -236,13 +252,16 @@ class Requests:
             done = await self._kv.txn().if_(self._is_placer).then(unused, Get(key)).commit()
             if not done.succeeded:
                 raise LockLost("another machine is the placer now")
-            if not ranges_of(done)[0].kvs:  # otherwise a job has started with it
+            if not ranges_of(done)[0].kvs:  # if the key still exists, a job has started with the grant
                 await revoke(self._kv, request.lease)
             self._withdrawn.add(request.lease)
             self._forget(request)
 
     def _ask(self, request: Request, kind: Kind, avoid: Sequence[str], pool: PoolInfo) -> None:
-        """Send the request, unless that was done. One that waits keeps its place when the avoided machines change."""
+        """Send the request, unless it was sent already.
+
+        A waiting request is sent again if the machines to avoid have changed, and keeps its place in the pool.
+        """
         if request.task is not None:
             if request.token or request.avoid == avoid:
                 return
@@ -271,7 +290,7 @@ class Requests:
             self._changed.set()
             await grant.preempted.wait()
             request.is_over = True
-        except (NotAcquired, LockLost, LeaseNotFound):  # the pool's `max_wait`, an operator or an outage has ended it
+        except (NotAcquired, LockLost, LeaseNotFound):  # ended by the pool's `max_wait`, an operator or an outage
             request.is_over = True
         except RaftKVError as error:
             self.refuse(request, error.message)

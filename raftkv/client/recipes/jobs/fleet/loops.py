@@ -1,4 +1,4 @@
-"""The parts of a machine's loops: they go on through any error, and end together."""
+"""Helpers for the loops of a machine, which keep running through errors and end together."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -21,7 +21,8 @@ async def keep_trying(
 ) -> None:
     """Repeat `attempt` until it returns. Raises only ClientClosed and `unless`.
 
-    A refusal is repeated, too: an operator can mend a missing right, and the machine's jobs must go on meanwhile.
+    Refusals are retried too: an operator can grant a missing permission, and the machine's jobs must continue
+    meanwhile.
     """
     log = OutageLog(f"still trying to {what}")
     while True:
@@ -36,7 +37,7 @@ async def keep_trying(
 
 @asynccontextmanager
 async def noting_full(kv: ClientOperations, keys: FleetKeys, presence: int) -> AsyncIterator[None]:
-    """If the block raises NoSpace, say so in the queue. Otherwise `explain` would blame the jobs or the pool."""
+    """If the block raises NoSpace, record that in the queue. Otherwise `explain` would blame the jobs or the pool."""
     try:
         yield
     except NoSpace as refusal:
@@ -48,7 +49,10 @@ async def noting_full(kv: ClientOperations, keys: FleetKeys, presence: int) -> A
 
 
 async def side_by_side(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run them until the first one ends, then cancel the others and wait for them. Raises what that one has raised."""
+    """Run the coroutines until the first one ends, then cancel the others and wait for them.
+
+    Raises the error of the coroutine that ended first.
+    """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -61,7 +65,7 @@ async def side_by_side(*coroutines: Coroutine[Any, Any, object]) -> None:
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
-    """Wait until it is set, or for so long (None: no limit)."""
+    """Wait until the event is set, but at most for `seconds` (None means no limit)."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

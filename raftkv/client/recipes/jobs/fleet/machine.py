@@ -1,7 +1,8 @@
-"""A machine that runs as many jobs of its queues as fit, each on its own devices.
+"""A machine that runs as many jobs of its queues as fit, each job on its own devices.
 
-It goes through the offers of all its queues in the order of their turns. It starts each one for which it has room. One
-that does not fit keeps its amounts from the later ones, so that it starts when enough jobs have ended.
+The machine goes through the offers of all its queues in the order of their turns, and starts each job for which it has
+room. An offer that does not fit reserves its amounts against later offers, so that it starts when enough jobs have
+ended.
 """
 
 import asyncio
@@ -47,13 +48,13 @@ PRESENCE_S: Final = 10.0
 OFFER_S_MAX: Final = 2 * PRESENCE_S
 """While jobs are queued, a shorter idle timeout is extended to this, because a new placer may have to be elected."""
 QUEUES_MAX: Final = 32
-"""The records for all queues are written in one transaction."""
+"""The most queues of one machine. It is limited because the records for all queues are written in one transaction."""
 GATHER_S: Final = 0.1
-"""With several queues, a machine waits so long for the offers of all placers, so that their turns decide."""
+"""A machine with several queues waits this long for the offers of all placers, so that their turns decide the order."""
 RACE_PAUSE_S: Final = 0.05
-"""After a claim that has lost a race. It is doubled each time."""
+"""The pause after a claim has lost a race. It doubles with each further loss."""
 STOP_S: Final = 2.0
-"""How long a machine that stops tries to clean up. What is left ends with its leases."""
+"""How long a stopping machine tries to clean up. Whatever is left then expires with its leases."""
 
 RunJob = Callable[[Started], Awaitable[None]]
 
@@ -69,11 +70,12 @@ class _Offered(NamedTuple):
 
 
 class Machine:
-    """One machine. It works with the asyncio client only.
+    """One machine of `job work`. It works with the asyncio client only.
 
-    `name`: that of the worker; by default HOST:PID. `resources`: what it has. `devices`: the names of its GPUs, by
-    default their numbers. `address`: where the other machines of a job reach it. `pool`: jobs start only with a grant
-    of this pool. `ttl`: the seconds for which its jobs go on without the cluster. Raises InvalidRequest.
+    `name` is the worker's name, by default HOST:PID. `resources` is what the machine has. `devices` are the names of
+    its GPUs, by default their numbers. `address` is where the other machines of a job reach it. With `pool`, a job
+    starts only with a grant of that pool. `ttl` is how many seconds its jobs keep running without contact to the
+    cluster. Raises InvalidRequest.
     """
 
     def __init__(
@@ -105,7 +107,7 @@ class Machine:
         self._pool = pool
         self._ttl = ttl
         self._starts: dict[tuple[str, str], Start] = {}
-        """By queue and id: the jobs that hold a part of this machine. They run, or wait for their other machines."""
+        """The jobs that hold a part of this machine, by queue and id. They run, or wait for their other machines."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._published: dict[str, bytes] = {}
         self._changed = asyncio.Event()
@@ -113,14 +115,14 @@ class Machine:
         self._busy_at = 0.0
 
     def stop(self) -> None:
-        """Start no more jobs. The running ones are not told."""
+        """Start no more jobs. The running jobs are not notified."""
         self._stopped.set()
 
     async def run(self, run_job: RunJob, idle_timeout: float | None = None) -> None:
-        """Call `run_job` for each job, inside of its claim's block. A job has its devices until that call returns.
+        """Call `run_job` for each job, inside the claim's block. A job has its devices until that call returns.
 
-        Returns after `stop`, or when there was no job for `idle_timeout` seconds, once all calls have returned.
-        Raises RaftKVError if a queue or the pool cannot be used at the start. Later, it goes on through all errors.
+        Returns after `stop`, or when there was no job for `idle_timeout` seconds, once all calls have returned. Raises
+        RaftKVError if a queue or the pool cannot be used at the start. After that, it keeps running through all errors.
         """
         try:
             await side_by_side(self._serve(run_job, idle_timeout), self._stopped.wait())
@@ -135,6 +137,7 @@ class Machine:
                 await jobs.close()
 
     async def _serve(self, run_job: RunJob, idle_timeout: float | None) -> None:
+        """Accept offers and stand for placer until the idle timeout. An expired presence lease is replaced."""
         kv = self._kv
         await through_outages(kv, Deadline(None), "the queues", self._check)
         self._busy_at = monotonic()
@@ -158,12 +161,12 @@ class Machine:
         await side_by_side(keep_trying(kv, "reach the queues", while_present), self._until_idle(idle_timeout))
 
     async def _check(self) -> None:
-        """Raises RaftKVError."""
+        """Check that the pool and the queues can be used, and register with each queue. Raises RaftKVError."""
         if self._pool:
             await AsyncPool(self._kv, self._pool).info()
         drained = []
         for queue, jobs in self._queues.items():
-            # One machine without the pool would start the jobs that wait for a grant.
+            # All machines need the same pool: a machine without it would start the jobs that wait for a grant.
             for other in (await read_machines(self._kv, jobs._prefix)).values():
                 if other.pool != self._pool:
                     theirs, ours = (f"pool {pool!r}" if pool else "no pool" for pool in (other.pool, self._pool))
@@ -183,6 +186,7 @@ class Machine:
         await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker, is_machine=True)
 
     async def _until_idle(self, seconds: float | None) -> None:
+        """Return when no job has run for `seconds`. With None, never return."""
         if seconds is None:
             await asyncio.Future()
             return
@@ -203,7 +207,7 @@ class Machine:
             return True
 
     async def _leave(self) -> None:
-        """Leave the jobs that have not started, and the pool."""
+        """Withdraw from the jobs that have not started, and withdraw the unused requests to the pool."""
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(STOP_S):
                 for job, start in list(self._starts.items()):
@@ -226,7 +230,8 @@ class Machine:
             self._changed.clear()
             if await self._start_all(presence, run_job):
                 race_pause_s = RACE_PAUSE_S
-                # The placer withdraws the offers of a job that has started, but it may have failed.
+                # When a joined job starts, the placer deletes its offers, which wakes this loop. But the placer may
+                # have failed, so poll more often while a job is joined.
                 has_joined = any(start.has_joined for start in self._starts.values())
                 await wait_for_event(self._changed, UPKEEP_S if has_joined else IDLE_S)
             else:
@@ -234,15 +239,18 @@ class Machine:
                 race_pause_s = min(2 * race_pause_s, UPKEEP_S)
 
     async def _start_all(self, presence: LeaseHandle, run_job: RunJob) -> bool:
-        """Start the offered jobs that fit, and publish what is left. False if one of them has to be tried again."""
+        """Start the offered jobs that fit, and publish the room that is left.
+
+        Returns False if one of the jobs has to be tried again.
+        """
         offers = await self._read_offers(presence)
         if len(self._queues) > 1 and any(one.job not in self._starts for one in self._fitting(offers)):
             await self._publish(presence, offers)
             await asyncio.sleep(GATHER_S)
             offers = await self._read_offers(presence)
 
-        # A job that waits for its other machines gives way to an earlier one. All machines sort the offers alike, so
-        # two such jobs cannot wait for each other.
+        # A job that waits for its other machines gives way to a job with an earlier turn. All machines sort the offers
+        # in the same way, so two such jobs cannot deadlock.
         staying = {one.job: one.offer for one in self._fitting(offers)}
         for job, start in list(self._starts.items()):
             if start.has_joined:
@@ -253,13 +261,14 @@ class Machine:
         for one in self._fitting(offers):
             if one.job in self._starts:
                 continue
-            # Only this check keeps a device from being given twice.
+            # Only this check keeps a device from being assigned twice.
             if not fits(one.offer.amounts, self._free(with_joined=True)):
                 is_done = False
                 break
             start = self._starts[one.job] = self._new_start(one)
             try:
-                # The records are part of the start, so that the placer never sees the job gone and its room free.
+                # The records are written with the start, so that the placer never sees the job gone while its room
+                # looks free.
                 records = self._records(offers, starting=one)
                 async with noting_full(self._kv, self._keys[one.queue], presence.id):
                     await start.claim(one.entry, self._puts(presence, records), self._ttl)
@@ -280,7 +289,7 @@ class Machine:
         """The offers of all queues, in the order of their turns."""
         reads: list[Operation] = []
         for queue, jobs in self._queues.items():
-            await self._register(jobs)  # again, if the lease of the claims has ended
+            await self._register(jobs)  # registers again if the lease of the claims has expired
             reads += [page(self._keys[queue].offers_to(presence.id)), Get(jobs._workers.failures_key(jobs._worker))]
         found = await read(self._kv, *reads)
         offers = []
@@ -297,7 +306,7 @@ class Machine:
         return without(self._capacity, (start.offer.amounts for start in starts))
 
     def _fitting(self, offers: Sequence[_Offered]) -> list[_Offered]:
-        """The offers for which there is room, after the running jobs and all earlier offers."""
+        """The offers that fit into the room which the running jobs and all earlier offers leave."""
         free, fitting = self._free(), []
         for one in offers:
             if not self._is_running(one.job):
@@ -307,7 +316,7 @@ class Machine:
         return fitting
 
     def _records(self, offers: Sequence[_Offered], starting: _Offered | None = None) -> dict[str, bytes]:
-        """The value of this machine's key in each queue, now or after the start of one more job."""
+        """The value of this machine's key in each queue: as it is now, or as it will be once `starting` has started."""
         free = without(self._free(), [] if starting is None else [starting.offer.amounts])
         waiting = [one for one in offers if one is not starting and not self._is_running(one.job)]
         records = {}
@@ -327,8 +336,8 @@ class Machine:
     async def _publish(self, presence: LeaseHandle, offers: Sequence[_Offered]) -> None:
         records = self._records(offers)
         if puts := self._puts(presence, records):
-            self._published = {}  # until the answer says that they were written
-            # In a full cluster, the record changes only when a job has ended.
+            self._published = {}  # the stored records are unknown until the answer arrives
+            # This write may use the reserve of a full cluster, where the record changes only when a job has ended.
             await reserve.commit(self._kv, self._kv.txn().then(*puts), ends_work=True)
             self._published = records
 
@@ -343,7 +352,7 @@ class Machine:
         return Start(one.queue, self._queues[one.queue], one.offer, devices, self._address, port)
 
     async def _go_on(self, job: tuple[str, str], presence: LeaseHandle, run_job: RunJob) -> bool:
-        """Run a job that has started, and free the room of one that has no claim. Returns whether it has a claim."""
+        """Run the job if it has started, or free its room if it has no claim. Returns whether it has a claim."""
         start = self._starts[job]
         if start.job is not None:
             task = asyncio.create_task(self._run(job, presence.id, run_job))
@@ -362,7 +371,7 @@ class Machine:
             started = await while_valid(self._kv, start.job.lease, what, partial(start.started, presence))
             async with started.claim:
                 await run_job(started)
-        except Exception as error:  # the block has reported it, if the claim was still valid
+        except Exception as error:  # the claim's block has reported the error, if the claim was still valid
             warn("job %s of queue %s has ended with %s: %s", job[1], job[0], type(error).__name__, error)
         finally:
             self._busy_at = monotonic()

@@ -1,7 +1,7 @@
 """The placer's copy of a queue: its queued jobs, machines and offers, kept current by one watch.
 
-It has a few fields of each queued job, and nothing of the others. The documents of a long queue are read piece by
-piece, in the order of the queue, so that its first jobs start while the rest is read.
+The copy has a few fields of each queued job, and nothing of jobs in other states. The documents of a long queue are
+read in pieces, in the order of the queue, so that its first jobs start while the rest is being read.
 """
 
 import asyncio
@@ -29,9 +29,9 @@ from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
 
 READS_AT_ONCE: Final = 16
-"""So many requests for documents are made between two plans."""
+"""The most requests for documents that are made between two plans."""
 WITHOUT_GRANT: Final = 1
-"""The first number of a job's turn. Jobs with a grant have a lower one."""
+"""The first element of the turn of a job without a grant. Jobs with a grant have a lower one, and so start first."""
 
 
 class Queued(NamedTuple):
@@ -41,7 +41,7 @@ class Queued(NamedTuple):
     id: str
     kind: Kind
     since_s: float
-    """The time of its last change of state, by the clock of the client that has made it."""
+    """When the job last changed its state, by the clock of the client that made the change."""
 
 
 class Mirror:
@@ -56,14 +56,14 @@ class Mirror:
         self.offers: dict[bytes, bytes] = {}
         self.refusals: dict[bytes, bytes] = {}
         self.requests: dict[int, KeyValue] = {}
-        """The keys of the requests of the pool, by their leases."""
+        """The keys of the requests to the pool, by their leases."""
         self.drained: set[str] = set()
         self.set_aside: set[str] = set()
         self.is_paused = False
         self.by_kind: dict[Kind, list[Queued]] = {}
         self._jobs: dict[str, Queued] = {}
         self._entries: dict[str, KeyValue] = {}
-        """The key of each job in the index of queued jobs."""
+        """The entry in `q/` of each queued job, by id."""
         self._unread: dict[str, None] = {}
         self._at_work: dict[str, dict[bytes, Revision]] = {}
 
@@ -73,14 +73,14 @@ class Mirror:
         return not self._unread
 
     def startable(self, kind: Kind) -> Iterator[Queued]:
-        """The jobs of a kind in their order, but for those on which a worker of the last attempt is still at work."""
+        """Yield the jobs of a kind in order, except those that a worker of the previous attempt still works on."""
         for job in self.by_kind.get(kind, ()):
             queued_at = self._entries[job.id].create_revision
             if all(claimed_at > queued_at for claimed_at in self._at_work.get(job.id, {}).values()):
                 yield job
 
     async def load(self) -> None:
-        """Read all but the documents. Raises Compacted."""
+        """Read everything except the documents of the jobs. Raises Compacted."""
         table, prefix = self._table, self._table.prefix
         done = await table.kv.txn().then(Get(table.paused_key)).commit()
         self.revision, self.is_paused = done.revision, bool(ranges_of(done)[0].kvs)
@@ -90,11 +90,11 @@ class Mirror:
                     self._apply(entry, exists=True)
 
     async def follow(self) -> None:
-        """Apply the changes since `load`, until it is cancelled. Raises WatchCompacted."""
+        """Apply the changes since `load`, until the task is cancelled. Raises WatchCompacted."""
         table = self._table
         async with table.kv.watch(prefix=table.prefix, start_revision=self.revision + 1) as watch:
             async for batch in watch.batches():
-                # The documents come last, because they count only for the jobs that are in the index by then.
+                # Apply the documents last, because a document is ignored unless its job's entry in `q/` is known.
                 for event in sorted(batch.events, key=lambda event: event.key.startswith(table.job_key(""))):
                     self._apply(event.kv, exists=event.type == "put")
                 self.revision = batch.revision
@@ -115,6 +115,7 @@ class Mirror:
                         self._on_document(job_id, document)
 
     def _apply(self, entry: KeyValue, *, exists: bool) -> None:
+        """Update the copy for one key that was written or deleted. keys.py describes the tables."""
         table, keys, key = self._table, self._keys, entry.key
         part, _, name = key[len(table.prefix) :].partition(b"/")
         if part == b"j":
@@ -190,7 +191,7 @@ def _set_member(names: set[str], name: str, is_member: bool) -> None:
 
 
 def _lease_in(key: bytes) -> int:
-    """The lease that the last part of a key names; 0 if it names none."""
+    """The lease id in the last segment of a key, or 0 if that segment is not one."""
     try:
         return int(key.rpartition(b"/")[2], 16)
     except ValueError:

@@ -1,7 +1,7 @@
-"""The placer of a queue: after each change it makes a plan, and writes how that differs from the present offers.
+"""The placer of a queue. After each change it makes a plan, and updates the stored offers to match that plan.
 
-Each machine of the queue is a candidate. The one that holds the key `placer` is elected until its presence ends. All
-offers are on that lease, so the next placer begins without any.
+Each machine of the queue is a candidate. The machine that holds the key `placer` is elected until its presence lease
+ends. All offers are attached to that lease, so the next placer begins without any offers.
 """
 
 import asyncio
@@ -28,15 +28,18 @@ from raftkv.common.units import Revision
 from raftkv.errors import LockLost, PoolNotFound
 
 WRITES_MAX: Final = 100
-"""In one transaction."""
+"""The most writes of offers and refusals in one transaction."""
 POOL_READ_S: Final = 10.0
 """How often the placer reads which resources and machines the pool has."""
 IDLE_FACTOR: Final = 3.0
-"""After a plan the placer pauses so many times as long, because it shares the event loop with its machine."""
+"""After a plan, the placer pauses this many times as long as the planning took.
+
+It shares the event loop with its machine, and must leave time for that.
+"""
 
 
 async def serve_as_placer(jobs: AsyncJobs, presence: LeaseHandle, pool: str, ttl: float) -> None:
-    """Wait until this machine is elected, and place jobs until it is cancelled. Raises RaftKVError."""
+    """Wait until this machine is elected, and then place jobs until the task is cancelled. Raises RaftKVError."""
     kv, key = jobs.kv, FleetKeys(jobs._prefix).placer
     while True:
         elect = kv.txn().if_(missing(key)).then(Put(key, jobs._worker, lease=presence.id), Get(key)).else_(Get(key))
@@ -48,7 +51,10 @@ async def serve_as_placer(jobs: AsyncJobs, presence: LeaseHandle, pool: str, ttl
 
 
 class _Placer:
-    """The work of the elected machine. `elected_at` is the create revision of its key, and guards its writes."""
+    """The work of the elected machine.
+
+    `elected_at` is the create revision of the key `placer`, and fences all writes.
+    """
 
     def __init__(self, jobs: AsyncJobs, presence: LeaseHandle, elected_at: Revision, pool: str, ttl: float) -> None:
         self._jobs = jobs
@@ -76,7 +82,7 @@ class _Placer:
                 await self._requests.close()
 
     async def _keep_up(self) -> None:
-        """Do what other workers do between their claims, because the leader of the cluster may not."""
+        """Run the queue's upkeep, as other workers do between claims, because the cluster's leader may not."""
         upkeep = self._jobs._upkeep
         while True:
             last = await self._kv.get_kv(self._jobs._prefix + LAST_UPKEEP_KEY)
@@ -88,13 +94,14 @@ class _Placer:
         mirror = self._mirror
         while True:
             self._changed.clear()
-            if mirror.revision >= self._written:  # otherwise the plan would not know its own last offers
+            if mirror.revision >= self._written:  # otherwise the mirror lacks the placer's own latest offers
                 await keep_trying(self._kv, "place jobs", self._place, unless=LockLost)
             # Without a change, only the time can alter the plan: a job stops avoiding a machine, or a refusal ends.
             if mirror.is_complete or mirror.revision < self._written:
                 await wait_for_event(self._changed, UPKEEP_S if mirror.by_kind else None)
 
     async def _place(self) -> None:
+        """Make one plan and write its offers. With a pool, also adjust the requests for grants."""
         mirror = self._mirror
         await mirror.read_documents()
         await self._read_pool()
@@ -118,8 +125,8 @@ class _Placer:
         else:
             pool, requests = self._pool, self._requests
             requests.follow(mirror)
-            # The kinds that need a grant, in the order of their first jobs. A grant that no machine can use would
-            # keep its share of the pool from others.
+            # Collect the kinds that need a grant, in the order of their first jobs. Kinds that too few machines can run
+            # are left out, because their unused grants would keep a share of the pool from other jobs.
             kinds = [kind for kind in mirror.by_kind if demand_of(kind, pool)]
             candidates = {kind: self._candidates(kind) for kind in mirror.by_kind.keys() - kinds}
             kinds = [kind for kind in kinds if len(fleet.able(kind)) >= kind.workers]
@@ -143,20 +150,23 @@ class _Placer:
             self._pool = await AsyncPool(self._kv, self._pool_name).info()
         except PoolNotFound:
             if self._pool is None:
-                raise  # otherwise the requests are refused, and `explain` says why
+                raise  # a pool that is removed later refuses the requests instead, and `explain` says why
         self._pool_read_at = monotonic()
 
     def _candidates(self, kind: Kind) -> Iterator[Candidate]:
         return (Candidate(job.turn, job.id, _avoids_failed(job)) for job in self._mirror.startable(kind))
 
     def _with_grants(self, kind: Kind, granted: Iterable[Request]) -> Iterator[Candidate]:
-        """The first jobs of a kind, each with a grant. The pool has decided their turns."""
+        """Pair the first jobs of a kind with the granted requests. The order of the grants decides the jobs' turns."""
         for job, request in zip(self._mirror.startable(kind), granted, strict=False):
             turn = (WITHOUT_GRANT - 1, request.token, request.lease)
             yield Candidate(turn, job.id, _avoids_failed(job), request.grant, request.machine)
 
     def _usable(self, fleet: Fleet, kind: Kind, requests: Iterable[Request]) -> list[Request]:
-        """The granted requests. Gives up those for which the pool has chosen a machine that cannot do the job."""
+        """Return the granted requests.
+
+        A request is given up if the pool has chosen a machine that cannot run the job.
+        """
         assert self._requests is not None
         granted = [request for request in requests if request.token]
         if any(request.machine for request in granted):
@@ -167,7 +177,7 @@ class _Placer:
         return [request for request in granted if not request.is_over]
 
     def _avoided(self, fleet: Fleet, kind: Kind, pool: PoolInfo) -> Sequence[str]:
-        """The machines of the pool that it should not grant for this kind."""
+        """The machines that the pool should not choose for this kind."""
         listed = pool.settings.get("machines")
         if not listed:
             return ()
@@ -175,7 +185,10 @@ class _Placer:
         return tuple(sorted(listed.keys() - {fleet.machines[lease].machine for lease in able}))
 
     async def _write(self, placements: Iterable[Placement], refusals: Mapping[str, str]) -> None:
-        """Raises LockLost if another machine is the placer."""
+        """Write how the placements and refusals differ from the stored ones.
+
+        Raises LockLost if another machine is the placer.
+        """
         keys, present = self._keys, self._mirror.offers | self._mirror.refusals
         wanted = {keys.refusal(kind_id): text.encode(errors="replace") for kind_id, text in refusals.items()}
         for placement in placements:
@@ -184,7 +197,8 @@ class _Placer:
         writes: list[Operation] = [Delete(key) for key in present if key not in wanted]
         writes += [Put(key, new, lease=self._presence.id) for key, new in wanted.items() if present.get(key) != new]
         for first in range(0, len(writes), WRITES_MAX):
-            # With this put the transaction has a revision of its own, even if the deleted keys are gone already.
+            # This put gives the transaction a new revision even if the deleted keys are gone already, so that the
+            # mirror is certain to reach `_written`.
             touch = Put(keys.placer, self._jobs._worker, lease=self._presence.id)
             txn = self._kv.txn().if_(self._is_placer).then(*writes[first : first + WRITES_MAX], touch)
             async with noting_full(self._kv, keys, self._presence.id):
@@ -195,7 +209,10 @@ class _Placer:
 
 
 def _lines(kinds: Iterable[Kind], fleet: Fleet, pool: PoolInfo, refused: Container[str]) -> Iterable[Sequence[Kind]]:
-    """The kinds whose jobs wait behind each other. One that the pool refuses must not hold up others."""
+    """Group the kinds into lines, whose jobs wait behind each other.
+
+    A kind that the pool refuses gets a line of its own, so that it does not hold up other kinds.
+    """
     lines: dict[object, list[Kind]] = {}
     for kind in kinds:
         line = kind.owner, kind.priority_class, frozenset(demand_of(kind, pool)), fleet.groups_for(kind)

@@ -1,7 +1,7 @@
-"""How a machine claims an offered job, and what it gives back at the end.
+"""How a machine claims an offered job, and what it releases at the end.
 
-The claim is that of any worker (claiming.py), with further conditions: the offer and the grant still exist.
-For a job for several machines, each one adds its claim, and the last one starts the job.
+The claim is that of any worker (claiming.py), with the further conditions that the offer and the grant still exist. If
+a job needs several machines, each machine adds its claim, and the last one starts the job.
 """
 
 from dataclasses import dataclass
@@ -42,9 +42,9 @@ class Interruption(NamedTuple):
 
     reason: str
     is_lost: bool
-    """Whether the claim is lost, so that no report on the job counts any more."""
+    """Whether the claim is lost, so that reports on the job are no longer accepted."""
     seconds: float | None
-    """How long the pool's grant is still valid. None if the claim is lost."""
+    """For how many seconds the pool's grant is still valid. None if the claim is lost."""
 
 
 @dataclass(frozen=True)
@@ -56,17 +56,17 @@ class Started:
     amounts: dict[str, float]
     devices: Sequence[str]
     addresses: Sequence[str]
-    """Those of all its machines, by rank. Empty for a worker that is not a machine."""
+    """The addresses of all the job's machines, by rank. The address is empty for a worker that is not a machine."""
     port: int
     """A port that was free on the machine of rank 0."""
     leases: Sequence[int]
-    """A restarted worker revokes these once the job's processes have ended, which frees the job at once."""
+    """The leases that a restarted worker revokes once the job's processes have ended. That frees the job at once."""
     grant: AsyncGrant | None
 
     def validities(self) -> list[tuple[float, float]]:
-        """For the leases of the claim and of the grant: the seconds for which each is certain to live, and its TTL.
+        """For the lease of the claim and that of the grant: how many seconds it is certain to live, and its TTL.
 
-        Unlike `claim.valid_for`, they outlast a cancel, after which the work may take its time to end.
+        Unlike `claim.valid_for`, these times do not drop to 0 at a cancel, after which the work may take time to end.
         """
         holds = [self.claim] if self.grant is None else [self.claim, self.grant]
         return [(hold._lease.valid_for, hold._lease.kept.ttl) for hold in holds]
@@ -93,7 +93,7 @@ class Start:
         self.devices = devices
         self.port = port
         self.has_joined = False
-        """Whether it has a claim of a job for several machines that has not started."""
+        """Whether this machine has claimed a job for several machines, and the job has not started yet."""
         self.job: StartedJob | None = None
         self._jobs = jobs
         self._kv = jobs.kv
@@ -106,12 +106,13 @@ class Start:
         self._grant_lease: LeaseHandle | None = None
         self._grant: AsyncGrant | None = None
         self._is_handed_over = False
-        """Whether an AsyncJobClaim reports the end of the claim."""
+        """Whether an AsyncJobClaim has taken over the duty to report the end of the claim."""
 
     async def claim(self, entry: KeyValue, also: Sequence[Operation], ttl: float) -> None:
-        """Try to claim the job that `entry` offers. Afterwards `job` or `has_joined` is set, unless it has changed.
+        """Try to claim the job that `entry` offers.
 
-        `also` is written with the start of a job for one machine.
+        Afterwards `job` or `has_joined` is set, unless the job, the offer or the grant has changed, or a previous
+        worker is still working on the job. `also` is written with the start of a job that needs only one machine.
         """
         jobs, offer = self._jobs, self.offer
         table, claimer = jobs._table, jobs._claimer
@@ -146,7 +147,7 @@ class Start:
         self._started_at = 0 if self.job is None else self.job.attempt.job.revision
 
     async def settle(self, *, stays: bool) -> None:
-        """After `has_joined`: find out whether the job has started. If not, leave it unless this machine `stays`."""
+        """Check whether a joined job has started. If it has not, leave the job unless `stays` is true."""
         assert self._lease is not None, "it has joined"
         claimer, job_id, key = self._jobs._claimer, self.offer.job_id, self._claim_key
         while self.has_joined:
@@ -156,7 +157,7 @@ class Start:
             self.has_joined = waiting is not None and not await claimer.leave(waiting, key)
 
     async def started(self, presence: int) -> Started:
-        """After `job`: all that its work has to know. The caller reports the end of the claim."""
+        """Collect all that the work needs to know, once `job` is set. The caller must report the end of the claim."""
         assert self.job is not None, "it has started"
         ranks = await self._read_ranks() if self._is_shared else [self._rank]
         leases = [self.job.lease.id, presence]
@@ -172,7 +173,7 @@ class Start:
     async def _read_ranks(self) -> list[Rank]:
         job_id, keys = self.offer.job_id, self._keys
         claims = await self._jobs._claimer.claims_at(job_id, self._started_at)
-        try:  # at the start, because another machine may have ended its part since
+        try:  # read at the revision of the start, because another machine may have ended its part since
             found = await self._kv.range(prefix=keys.ranks_of(job_id), revision=self._started_at)
         except Compacted:
             found = await self._kv.range(prefix=keys.ranks_of(job_id))
@@ -180,7 +181,10 @@ class Start:
         return [ranks.get(keys.rank(job_id, claim.key)) or Rank("", 0, 0) for claim in claims] or [self._rank]
 
     async def end(self) -> None:
-        """Give back all that is left of it. Requests that fail are repeated in the background."""
+        """Release whatever is left of the claim, the rank and the grant.
+
+        Failed requests are retried in the background.
+        """
         lease, grant_lease, job_id = self._lease, self._grant_lease, self.offer.job_id
         if self._grant is not None:
             self._grant._close()
@@ -190,7 +194,8 @@ class Start:
             withdraw = partial(self._jobs._claimer.withdraw, job_id, self._claim_key)
             await free_eventually(self._kv, lease, f"give back job {job_id}", withdraw)
         if grant_lease is not None or self._is_shared:
-            # The rank ends with the lease of the claim, and the grant when its own lease is not renewed any more.
+            # Retry only while the keys would stay: the rank expires with the lease of the claim, and the grant expires
+            # when its own lease is no longer renewed.
             valid = Expiring(grant_lease.valid_for) if grant_lease is not None and not self._is_shared else lease
             try:
                 await free_eventually(self._kv, valid, f"release the grant of job {job_id}", self._release)
@@ -210,7 +215,8 @@ class Start:
         if grant is None:
             return
         request, *ranks = ranges_of(done)
-        # The value is the key of the claim that has started a job with it. The placer may have offered it to another.
+        # The value is the key of the claim that has started a job with the grant. That need not be this attempt,
+        # because the placer may have offered the grant to another job.
         starter = request.kvs[0].value if request.kvs else b""
         if self._is_shared:
             others = (unpack_rank(entry) for entry in ranks[0].kvs)

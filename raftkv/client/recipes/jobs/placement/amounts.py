@@ -1,4 +1,4 @@
-"""Amounts of resources: what a job uses of a machine, and what is left of it."""
+"""Amounts of resources: what a job uses on a machine, and what the machine has left."""
 
 import math
 from typing import Any, Final, Iterable, Mapping, TypeAlias
@@ -8,18 +8,19 @@ Amounts: TypeAlias = Mapping[str, float]
 CPU: Final = "cpu"
 GPU: Final = "gpu"
 DIGITS: Final = 6
-"""Differences are rounded, so that ten jobs of 0.1 fit into 1."""
+"""Differences are rounded to this many decimals, so that ten jobs of 0.1 fit into 1."""
 
 
 def numbers_of(resources: Mapping[str, Any]) -> dict[str, float]:
-    """The resources that are counted. Texts are only matched."""
+    """The resources with a positive number, which are counted. Resources with a text are only compared."""
     return {name: amount for name, amount in resources.items() if not isinstance(amount, str) and amount > 0}
 
 
 def used_by(resources: Mapping[str, Any]) -> dict[str, float]:
     """What a job with these resources uses on each of its machines.
 
-    A job that names no number uses one core, because otherwise a machine would start any number of them at once.
+    A job that asks for no amount uses one core, because otherwise a machine would start any number of such jobs at
+    once.
     """
     amounts = numbers_of(resources) or {CPU: 1}
     if GPU in amounts:
@@ -32,7 +33,7 @@ def fits(wanted: Amounts, free: Amounts) -> bool:
 
 
 def without(free: Amounts, used: Iterable[Amounts]) -> dict[str, float]:
-    """What is left. An amount is negative if more of it is promised than there is."""
+    """Subtract the `used` amounts from `free`. A result is negative if more is promised than exists."""
     left = dict(free)
     for amounts in used:
         for name, amount in amounts.items():

@@ -1,14 +1,13 @@
-"""Which job is offered to which machine: a pure function of the machines and the waiting jobs.
+"""Decides which job is offered to which machine. The plan is a pure function of the machines and the waiting jobs.
 
 Jobs are considered in the order of their turns.
-
-1. A job that fits goes to a machine whose GPUs it does not waste, then to one that is in use already, and then to the
-   one on which it leaves the least. So whole machines stay free for large jobs.
-2. A job that does not fit is offered to the machine on which the least is missing. That machine keeps what becomes
-   free for it, so a large job does not starve. The later jobs of its kind wait.
-3. Such reservations cover at most a quarter of the machines that can do a job, but the first job always has one. A job
-   with a grant has one, too, because its share of the pool is idle until it starts.
-4. An offer moves only to a machine on which the job can start at once, or on which less is missing.
+1. A job that fits prefers a machine whose GPUs it does not waste, then a machine that is in use already, and then the
+   machine on which it leaves the least room. So whole machines stay free for large jobs.
+2. A job that does not fit is offered to the machine that lacks the least. That machine reserves the room that becomes
+   free, so a large job does not starve. The later jobs of the same kind wait.
+3. Such reservations cover at most a quarter of the machines that can run a job, but the first job always gets one. So
+   does a job with a grant, because its share of the pool is idle until it starts.
+4. An offer moves only to a machine on which the job can start at once, or which lacks less.
 """
 
 from collections import Counter
@@ -21,9 +20,12 @@ from raftkv.client.recipes.jobs.resources import has_all
 
 RESERVED_FRACTION: Final = 0.25
 BLOCKED_KINDS_MAX: Final = 100
-"""Behind so many kinds that do not fit on the same machines, no further one is tried. This bounds a plan's time."""
+"""Once this many kinds do not fit on the same machines, no further kind is tried there. This bounds a plan's time."""
 COMPARISONS_MAX: Final = 20_000
-"""Of a job that fits with a machine. The next plan, which follows their starts, places the further jobs."""
+"""The most comparisons of a fitting job with a machine in one plan.
+
+The remaining jobs are placed by the next plan, which follows when these jobs start.
+"""
 
 
 class Candidate(NamedTuple):
@@ -32,14 +34,14 @@ class Candidate(NamedTuple):
     turn: Turn
     job_id: str
     avoids_failed: bool = False
-    """Whether it is still left to other machines than those on which it has failed."""
+    """Whether the job still avoids the machines on which it has failed."""
     grant: GrantRecord | None = None
     only: str = ""
-    """The machine that a pool with machines has granted."""
+    """The only machine that the job may use, if the pool has chosen one with the grant."""
 
 
 class Placement(NamedTuple):
-    """A job and its machines, by the leases of their presence."""
+    """The offer of a job and the machines that get it. Each machine is given by the id of its presence lease."""
 
     kind: Kind
     offer: Offer
@@ -48,25 +50,29 @@ class Placement(NamedTuple):
 
 
 class Fleet:
-    """The machines that may start jobs of a queue. `set_aside` has the names of those on which jobs have failed."""
+    """The machines that may start jobs of a queue. `set_aside` names those that are set aside because of failures."""
 
     def __init__(self, machines: Mapping[int, MachineRecord], set_aside: Collection[str] = ()) -> None:
         self.machines = machines
         self._set_aside = set_aside
-        # Most machines are alike, so each job is compared with few sets of resources.
+        # Group machines with equal resources. Most are alike, so each job is compared with only a few groups.
         alike: dict[tuple[tuple[str, Any], ...], list[int]] = {}
         for lease, record in sorted(machines.items(), key=lambda item: item[1].name):
             alike.setdefault(tuple(sorted(record.resources.items())), []).append(lease)
         self._groups = [(dict(resources), leases) for resources, leases in alike.items()]
 
     def groups_for(self, kind: Kind) -> tuple[int, ...]:
-        """The numbers of the groups of machines that are large enough for this kind."""
+        """The indexes of the groups of machines that are large enough for this kind."""
         wanted = dict(kind.resources)
         wanted |= used_by(wanted)
         return tuple(number for number, (resources, _) in enumerate(self._groups) if has_all(resources, wanted))
 
     def able(self, kind: Kind, *, avoids_failed: bool = False) -> list[int]:
-        """The machines for this kind. Those on which jobs have failed are left out if the others are enough."""
+        """The machines that can run this kind.
+
+        Machines that are set aside are left out if the others are enough. With `avoids_failed`, so are those on which
+        the kind's jobs have failed.
+        """
         leases = [lease for number in self.groups_for(kind) for lease in self._groups[number][1]]
         for avoided in (self._set_aside, kind.failed_on if avoids_failed else ()):
             if avoided:
@@ -78,8 +84,12 @@ class Fleet:
 def plan(
     fleet: Fleet, candidates: Mapping[Kind, Iterable[Candidate]], offered: Mapping[str, Collection[int]]
 ) -> list[Placement]:
-    """Place the candidates, which are sorted within each kind. `offered`: the machines of the present offers by job."""
+    """Place the candidates, which must be sorted within each kind.
+
+    `offered` maps the id of a job to the machines to which it is currently offered.
+    """
     room = _Room(fleet)
+    # A heap with the next job of each kind merges the kinds in the order of their turns.
     heads: list[tuple[Candidate, int, Kind, Iterator[Candidate]]] = []
     for number, (kind, jobs) in enumerate(candidates.items()):
         if (first := next(rest := iter(jobs), None)) is not None:
@@ -116,8 +126,11 @@ class _Room:
         self._promises = sorted(promises, key=lambda promise: promise[0], reverse=True)
 
     def place(self, kind: Kind, job: Candidate, offered: Collection[int]) -> Placement | None:
-        """Take the room for a job, whose turn is not before that of any earlier call. None if it gets no offer."""
-        while self._promises and self._promises[-1][0] < job.turn:  # a job of another queue comes first there
+        """Choose machines for a job and take its room there.
+
+        Returns None if the job gets no offer. Calls must come in the order of the jobs' turns.
+        """
+        while self._promises and self._promises[-1][0] < job.turn:  # earlier offers of other queues come first
             _, lease, promised = self._promises.pop()
             self._take(lease, promised)
 
@@ -160,7 +173,7 @@ class _Room:
         return GPU not in amounts and bool(resources.get(GPU))
 
     def _waste(self, lease: int, amounts: Amounts) -> tuple[float, ...]:
-        """Sorts the machines on which a job fits, the best one first."""
+        """The sort key for the machines on which a job fits. The best machine has the lowest key."""
         free = self._free[lease]
         left = [free[name] - amounts[name] for name in sorted(amounts, key=lambda name: (name != GPU, name))]
         return self._wastes_gpus(lease, amounts), free == self._capacity[lease], *left

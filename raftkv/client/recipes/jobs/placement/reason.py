@@ -16,7 +16,10 @@ COMPARED_MAX: Final = 64
 
 
 async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object]) -> str:
-    """The reason as sentences; "" if no machine could start it, so that other workers may."""
+    """Explain in sentences why the job has not started.
+
+    Returns "" if no machine could run it, in which case other workers may.
+    """
     keys, kind = FleetKeys(table.prefix), kind_of(job)
     machines = await read_machines(table.kv, table.prefix)
     fleet = Fleet({lease: record for lease, record in machines.items() if record.machine not in drained})
@@ -53,7 +56,7 @@ async def _why_without_grant(table: JobTable, keys: FleetKeys, job: Job, pool: s
     waits = f"It waits for a grant of pool {pool}"
     for entry in sorted(requests.kvs, key=lambda entry: entry.create_revision):
         if entry.value:
-            continue  # another job has started with it
+            continue  # another job has started with this request's grant
         try:
             request = await AsyncPool(table.kv, pool).explain(request_id(entry.lease))
         except PoolRequestNotFound:
@@ -75,10 +78,10 @@ async def _why_without_grant(table: JobTable, keys: FleetKeys, job: Job, pool: s
 
 
 async def _may_be_behind_its_kind(table: JobTable, job: Job) -> bool:
-    """Whether an earlier job gets the next grant for this kind. Also True if there are too many to tell."""
+    """Whether an earlier job gets the next grant for this job's kind. Also True if there are too many jobs to check."""
     index = table.prefix + b"q/"
     (before,) = await read(table.kv, Range(index, index + queue_name(job), limit=PAGE_KEYS, counted=False))
-    # The value of an entry tells jobs with different resources apart.
+    # Jobs with different resources have different values in `q/`, so only entries with this value can be of the kind.
     value = b"%d" % job.index_workers if job.index_workers > 1 else b""
     names = [entry.key[len(index) :] for entry in before.kvs if entry.value == value]
     ids = [id_of_queue_name(name) for name in names if is_queue_name(name)]

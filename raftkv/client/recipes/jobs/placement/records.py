@@ -5,13 +5,13 @@
 | `m/LEASE` | a machine: `MachineRecord` | its presence, which is LEASE |
 | `placer` | the name of the machine that places jobs | that machine's presence |
 | `o/LEASE/ID` | job ID is offered to the machine with this presence: `Offer` | the placer's presence |
-| `g/KIND/LEASE` | a request of the pool for a job of this kind. Empty until a job has started with it | the request |
+| `g/KIND/LEASE` | a request to the pool for a job of this kind. Empty until a job has started with it | the request |
 | `n/KIND` | why the pool refuses requests for this kind, as text | the placer's presence |
 | `n/full` | the error with which the cluster refuses starts for lack of space. The placer deletes it | a presence |
-| `r/ID/CLAIM` | one of the machines of a job for several: `Rank` | its claim |
+| `r/ID/CLAIM` | one machine of a job that needs several: `Rank` | its claim |
 
-A machine has two leases. Its presence is short, so that no jobs are offered to a machine that has failed. The lease of
-its claims is long, so that its jobs go on through an outage.
+A machine has two leases. Its presence lease is short, so that no jobs are offered to a machine that has failed. The
+lease of its claims is long, so that its jobs keep running through an outage.
 """
 
 import json
@@ -28,7 +28,7 @@ from raftkv.common.units import Revision
 FLEET: Final = b"raftkv.fleet/"
 
 Turn: TypeAlias = tuple[int, ...]
-"""Sorts the jobs of all queues of a cluster: the lowest one starts first."""
+"""The sort key of a job among the jobs of all queues of a cluster. The job with the lowest turn starts first."""
 
 
 class FleetKeys:
@@ -81,7 +81,7 @@ class Kind(NamedTuple):
 
     @property
     def id(self) -> str:
-        """Its name in keys."""
+        """A hash of the kind, which identifies it in keys."""
         return blake2b(json.dumps(self).encode(), digest_size=8).hexdigest()
 
 
@@ -91,12 +91,15 @@ def kind_of(job: Job) -> Kind:
 
 
 def is_silent(worker_name: str, resources: Mapping[str, Any], present: Container[str]) -> bool:
-    """Whether a registered worker is one of `job work` whose presence has ended. `present`: the names in records."""
+    """Whether a registered worker is a `job work` machine whose presence lease has expired.
+
+    `present` has the names of the machines that still have a record.
+    """
     return RUNS_COMMANDS.items() <= resources.items() and worker_name not in present
 
 
 def request_id(lease: int) -> str:
-    """The id in the pool of the request with this lease."""
+    """The id under which the pool knows the request with this lease."""
     return f"job-{lease:x}"
 
 
@@ -104,14 +107,14 @@ class MachineRecord(NamedTuple):
     """A machine, as it describes itself to one of its queues."""
 
     name: str
-    """That of its worker."""
+    """The name of the machine's worker."""
     resources: Mapping[str, Any]
     free: Amounts
-    """What the running jobs of all its queues leave."""
+    """The amounts that the running jobs of all the machine's queues leave free."""
     queues: Sequence[str]
     pool: str
     promised: Sequence[tuple[Turn, Amounts]] = ()
-    """The offers of its other queues that have not started."""
+    """The turns and amounts of the offers from the machine's other queues that have not started yet."""
 
     @property
     def machine(self) -> str:
@@ -127,7 +130,7 @@ class GrantRecord(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """A job that a machine starts as soon as it has room. Until then, it keeps that room from later offers."""
+    """A job that a machine starts as soon as it has room. Until then, the machine reserves that room for the job."""
 
     job_id: str
     turn: Turn
@@ -141,7 +144,7 @@ class Rank(NamedTuple):
     address: str
     port: int
     grant_lease: int
-    """0 without a grant."""
+    """The lease of the job's grant, or 0 if the job has no grant."""
 
 
 def pack(record: MachineRecord | Offer | Rank) -> bytes:
@@ -187,7 +190,7 @@ def unpack_rank(entry: KeyValue) -> Rank | None:
 
 
 async def read_machines(kv: ClientOperations, prefix: bytes) -> dict[int, MachineRecord]:
-    """The machines of the queue with this prefix, by the lease of their presence, in the order in which they came."""
+    """The machines of the queue with this prefix, by the id of their presence lease, oldest first."""
     found = await kv.range(prefix=FleetKeys(prefix).machines)
     entries = sorted(found.kvs, key=lambda entry: entry.create_revision)
     return {entry.lease: record for entry in entries if (record := unpack_machine(entry)) is not None}
