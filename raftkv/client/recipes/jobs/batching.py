@@ -223,7 +223,7 @@ class Batcher:
         ahead = self._ahead
         if ahead is None:
             if ends:
-                _hand_out(reporting, await self._table.write_batch(ends))
+                _assign_results(reporting, await self._table.write_batch(ends))
             return True
 
         reserved = self._slots.reserve(min(ahead.ready, self._size), lent=sum(part.lends_slot for part in parts))
@@ -255,7 +255,7 @@ class Batcher:
             if not written.succeeded:
                 self.forget()
                 return False
-            _hand_out(reporting, written)
+            _assign_results(reporting, written)
             if ahead.lease.valid_for > 0:  # the lease may have expired before the answer arrived
                 for key, job in begun.items():
                     if self._slots.run(self._claims.started_alone(job, key, ahead.lease)):
@@ -296,6 +296,6 @@ def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
     return event
 
 
-def _hand_out(reporting: Sequence[_Part], written: Written) -> None:
+def _assign_results(reporting: Sequence[_Part], written: Written) -> None:
     for part, job in zip(reporting, written.jobs, strict=False):  # the remaining results belong to the claims
         part.written = job

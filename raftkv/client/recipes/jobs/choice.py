@@ -179,7 +179,7 @@ class JobChoice(EntryChoice):
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
         self._passed_priority = self._passed_priority if others else b""
-        queued, start = await self._read_on(first, skipped, others, wants_all_kinds=from_start)
+        queued, start = await self._find_candidates(first, skipped, others, wants_all_kinds=from_start)
         if from_start and not first.kvs and self._tidy.has_passed:
             self._tidy = Deadline(TIDY_S)
             await self.kinds.first_of_each()
@@ -206,7 +206,7 @@ class JobChoice(EntryChoice):
             queued, shared, job, last, done.revision, bool(paused.kvs), count, others, is_outranked, bool(drained.kvs)
         )
 
-    async def _read_on(
+    async def _find_candidates(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool
     ) -> tuple[list[KeyValue], bytes]:
         """Return the entries to try, and the key at which the next read starts.

@@ -561,7 +561,7 @@ class JobClaimer:
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
-            if is_over or drained.kvs or await self._is_needed_before(job, workers, idle):
+            if is_over or drained.kvs or await self._is_needed_by_earlier_jobs(job, workers, idle):
                 if await self.leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker
@@ -586,7 +586,7 @@ class JobClaimer:
         except Compacted:
             return await self._table.claims(job_id)
 
-    async def _is_needed_before(self, job: Job, workers: int, idle: int) -> bool:
+    async def _is_needed_by_earlier_jobs(self, job: Job, workers: int, idle: int) -> bool:
         """Whether too few workers are idle for the jobs ahead of `job`, so that this worker is needed for those."""
         skipped = SkippedJobs(workers)
         while queued := (await self.choice.read_queue(skipped)).queued:

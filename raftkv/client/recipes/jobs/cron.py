@@ -90,7 +90,7 @@ class CronCheck:
         entries = [entry async for found in pages(table.kv, table.cron_key("job/")) for entry in found]
         self._new = {key.key: key async for found in pages(table.kv, table.cron_key("new/")) for key in found}
         jobs = await self._active(entries)
-        for job in _needed_first(jobs):
+        for job in _in_dependency_order(jobs):
             # If this process cannot check a job because it lacks the time zone, it also skips the jobs that need that
             # job.
             if all(needed in self._checked or needed not in jobs for needed in job.needs):
@@ -136,7 +136,7 @@ class CronCheck:
             timetable = Timetable(job.cron, job.zone)
             planned = await self._planned(job, timetable)
             if planned.next_run <= self._now:
-                written = await self._take_turn(job, planned, timetable)
+                written = await self._advance(job, planned, timetable)
             else:
                 written = job if planned == job else await table.write(job, planned)
             if written is not None:
@@ -161,7 +161,7 @@ class CronCheck:
             return replace(job, next_run=timetable.after(max(self._now, done)))
         return job if job.next_run > done else replace(job, next_run=timetable.after(done))
 
-    async def _take_turn(self, old: Job, job: Job, timetable: Timetable) -> Job | None:
+    async def _advance(self, old: Job, job: Job, timetable: Timetable) -> Job | None:
         """Create one run for all scheduled times that have passed, or record why there is none.
 
         Returns the updated job, or None if it has changed meanwhile.
@@ -191,7 +191,7 @@ class CronCheck:
         """Build the run for the scheduled time `due`, or say why that time is skipped."""
         table = self._table
         last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
-        if last is not None and not last.has_ended and not await self._give_up(last):
+        if last is not None and not last.has_ended and not await self._cancel_if_blocked(last):
             return _Run(None, f"{last.id} had not ended")
         if is_missed:
             return _Run(None, "the time was missed")
@@ -213,7 +213,7 @@ class CronCheck:
         run = job_model.run_of(replace(numbered, needs=sorted(needs), waits_for=sorted(waits_for)), NO_WORKER)
         return _Run(replace(run, order=order, scheduled=due))
 
-    async def _give_up(self, run: Job) -> bool:
+    async def _cancel_if_blocked(self, run: Job) -> bool:
         """Cancel a run that still waits for a dependency that has ended without success.
 
         Returns whether the run has ended.
@@ -266,7 +266,7 @@ def _is_turn_of_worker(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -
     return ends.isdigit() and -CHECK_S - CLOCKS_DIFFER_S < time() - int(ends) < CLOCKS_DIFFER_S
 
 
-def _needed_first(jobs: Mapping[str, Job]) -> list[Job]:
+def _in_dependency_order(jobs: Mapping[str, Job]) -> list[Job]:
     """Sort the jobs so that each comes after its dependencies. Jobs in a dependency cycle are left out."""
     ordered: dict[str, Job] = {}
     left = sorted(jobs.values(), key=lambda job: job.order)

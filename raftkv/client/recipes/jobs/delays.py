@@ -107,7 +107,7 @@ class Placement:
         `ends_work` is explained in reserve.py.
         """
         delay_s = job.starts - time()
-        if delay_s < INDEXED_DELAY_S_MIN or await self._is_one_of_few() or not await self._is_index_read():
+        if delay_s < INDEXED_DELAY_S_MIN or await self._is_one_of_few() or not await self._members_read_index():
             return b""
         # The width is a quarter to a half of the delay, so a queue has about five buckets for each power of two.
         width_s = 2 ** int(math.log2(delay_s / 2))
@@ -145,7 +145,7 @@ class Placement:
         self._delayed += 1
         return self._delayed <= OWN_LEASES_MAX
 
-    async def _is_index_read(self) -> bool:
+    async def _members_read_index(self) -> bool:
         """Whether every member that can become the leader reads the index. Members of etcd report no version."""
         if self._has_reader is None:
             members = (await self._kv._read([MEMBERS], True, None))[1]

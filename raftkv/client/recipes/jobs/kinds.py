@@ -51,7 +51,7 @@ class Kind(NamedTuple):
     """The entry in `q/` of the first job of this kind."""
 
 
-class _Progress:
+class _WorkingCheckpoint:
     """The mutable checkpoint of one lookup. Tasks and threads share only the finished `Checkpoint`."""
 
     def __init__(self, checkpoint: Checkpoint) -> None:
@@ -98,7 +98,7 @@ class QueuedKinds:
 
         stored, progress = await self._advance()
         unindexed = await self._read_spans(progress, limit, is_match)
-        await self._keep(stored, progress)
+        await self._save_checkpoint(stored, progress)
 
         heads = [found[0] for found in (await self._read_index(await self._indexed_demands(), 1)).values() if found]
         await self.learn(heads)
@@ -123,7 +123,7 @@ class QueuedKinds:
         due = [job for job in jobs if job.resources and job.state == QUEUED and job.order % SUBMITS_PER_CHECKPOINT == 0]
         if due:
             with suppress(RaftKVError):  # the jobs are submitted, and workers find them without a checkpoint
-                await self._keep(*await self._advance())
+                await self._save_checkpoint(*await self._advance())
                 # This read deletes stale entries. Older workers leave them behind, and there may be no newer worker.
                 await self._read_index({job.index_workers // DEMAND for job in due}, 1)
 
@@ -156,7 +156,7 @@ class QueuedKinds:
 
     # The jobs without an entry in the index.
 
-    async def _advance(self) -> tuple[KeyValue | None, _Progress]:
+    async def _advance(self) -> tuple[KeyValue | None, _WorkingCheckpoint]:
         """Return the stored checkpoint's key-value, and a checkpoint that is advanced to the current revision."""
         prefix = self._table.prefix
         reads = map(Get, (self._checkpoint_key, prefix + WAKE_UP_KEY, prefix + b"n"))
@@ -165,7 +165,7 @@ class QueuedKinds:
         seen, checkpoint = self._known
         if seen != (stored.mod_revision if stored else 0):
             checkpoint = (stored and needs_index.unpack_checkpoint(stored)) or Checkpoint()
-        progress = _Progress(checkpoint)
+        progress = _WorkingCheckpoint(checkpoint)
         # Each client that queues a job writes the wake-up key. If that key is unchanged, no job was queued.
         if wake_up is None or wake_up.mod_revision > checkpoint.revision:
             is_number = counter is not None and counter.value.isdigit() and len(counter.value) < 20
@@ -173,7 +173,7 @@ class QueuedKinds:
         progress.revision = done.revision
         return stored, progress
 
-    async def _add_new(self, progress: _Progress, last_order: int) -> None:
+    async def _add_new(self, progress: _WorkingCheckpoint, last_order: int) -> None:
         """Add spans for the jobs that were queued since the checkpoint and have no entry in the index."""
         start, end = self._queue, prefix_range_end(self._queue)
         since = progress.revision and progress.revision + 1
@@ -197,7 +197,7 @@ class QueuedKinds:
         progress.spans = joined(progress.spans)
 
     async def _read_spans(
-        self, progress: _Progress, limit: int, is_match: Callable[[KeyValue], bool]
+        self, progress: _WorkingCheckpoint, limit: int, is_match: Callable[[KeyValue], bool]
     ) -> list[KeyValue]:
         """Read the queue entries that are not indexed, until `limit` of them match.
 
@@ -258,7 +258,7 @@ class QueuedKinds:
             return False
         return done.succeeded and await self._write(rest)
 
-    async def _keep(self, stored: KeyValue | None, progress: _Progress) -> None:
+    async def _save_checkpoint(self, stored: KeyValue | None, progress: _WorkingCheckpoint) -> None:
         """Remember the checkpoint, and store it if that is worth a write."""
         checkpoint, seen = Checkpoint(progress.revision, progress.spans), stored.mod_revision if stored else 0
         self._known = seen, checkpoint

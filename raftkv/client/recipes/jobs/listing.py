@@ -229,7 +229,7 @@ class Listing:
         # etcd sorts all jobs for each page, so give up if a filter that matches few jobs would take many pages.
         while max(documents_read, limit) <= max(2 * PAGE_JOBS, counted.count // 8):
             wanted = range_(prefix=self._documents, limit=page_jobs, sort_by="create", counted=False, min_create=start)
-            documents = await self._read_slowly(wanted, counted.count)
+            documents = await self._read_with_scan_timeout(wanted, counted.count)
             last = documents.kvs[-1].create_revision if documents.more else None
             complete = [kv for kv in documents.kvs if kv.create_revision != last]
             found = self._with_earliest(found, complete, state, labels, owner, limit)
@@ -261,7 +261,7 @@ class Listing:
         # A job that was removed and submitted again between two pages appears twice, so deduplicate by id.
         return _earliest({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)
 
-    async def _read_slowly(self, command: Command, jobs: int) -> RangeResult:
+    async def _read_with_scan_timeout(self, command: Command, jobs: int) -> RangeResult:
         """Read a range with a longer timeout, because the member may have to scan all jobs."""
         kv = self._table.kv
         return range_result(await kv._read(command, False, kv._timeout_s + jobs * SCAN_S_PER_JOB))
@@ -300,13 +300,13 @@ class Listing:
             counted=False,
             min_mod=since,
         )
-        if all(is_marked(kv.value) for kv in (await self._read_slowly(last, snapshot.jobs)).kvs):
+        if all(is_marked(kv.value) for kv in (await self._read_with_scan_timeout(last, snapshot.jobs)).kvs):
             return snapshot
         missing: list[bytes] = []
         start, pages_read = self._documents, 0
         while pages_read != pages_max:
             changed = range_(start, end, limit=PAGE_JOBS, revision=revision, counted=False, min_mod=since)
-            documents = await self._read_slowly(changed, snapshot.jobs)
+            documents = await self._read_with_scan_timeout(changed, snapshot.jobs)
             jobs = (table.job_of(kv) for kv in documents.kvs if _may_lack_entry(kv))
             missing += (entry_key(table.prefix, job) for job in jobs if job and job.state in INDEXED_STATES)
             if not documents.more:

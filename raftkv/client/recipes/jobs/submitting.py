@@ -81,7 +81,7 @@ class Submitter:
         small = [each for each in items if isinstance(each, str) and len(each) <= SMALL_PAYLOAD_MAX]
         if small and len(small) == len(items):
             return await self._submit_plain(small, who)
-        made, named, held = _made(items)
+        made, named, held = _build_jobs(items)
         # All validation happens before the first write. Nothing is written for a job that exists, not even the counter.
         # So a program that submits the same jobs at each start can start while the cluster is full.
         stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
@@ -104,7 +104,7 @@ class Submitter:
                 start = place + 1
             await self._write(jobs[start:], stored)
         except RaftKVError as error:
-            _name_jobs(error, [job.id for job in made], stored)
+            _add_ids_to_error(error, [job.id for job in made], stored)
             raise
         return [stored[job.id] for job in made]
 
@@ -119,7 +119,7 @@ class Submitter:
         try:
             if len(payloads) == 1 and (order := self._take_next_order()):
                 drafts = [Draft(_ordered_id(order, drawn), payloads[0], order, when)]
-                is_unchanged, advance = self._counting(order)
+                is_unchanged, advance = self._counter_update(order)
                 writes = *stencil.puts(drafts[0]), wake_workers(self._table.prefix), advance
                 done = await self._table.kv.txn().if_(is_unchanged).then(*writes).commit()
                 if done.succeeded:
@@ -134,7 +134,7 @@ class Submitter:
             await self._write_plain(_plain_batches(drafts), stencil, stored)
         except RaftKVError as error:
             ids = [draft.id for draft in drafts] or [os.urandom(ID_BYTES).hex() for _ in payloads]
-            _name_jobs(error, ids, stored)
+            _add_ids_to_error(error, ids, stored)
             raise
         return list(stored.values())
 
@@ -142,7 +142,7 @@ class Submitter:
         """Write the batches in their order. Adds each job to `stored` as soon as it is known to exist."""
         if len(plain) == 1 or is_blocking(self._table.kv):
             for drafts in plain:
-                await self._note_plain(drafts, await self._commit_plain(drafts, stencil), stencil, stored)
+                await self._on_plain_written(drafts, await self._commit_plain(drafts, stencil), stencil, stored)
             return
         import asyncio
 
@@ -156,7 +156,7 @@ class Submitter:
                 if number + 1 < len(plain):
                     sent.append(asyncio.create_task(self._commit_plain(plain[number + 1], stencil, after=drafts[-1])))
                 revision = await sent[number] or await self._commit_plain(drafts, stencil)
-                await self._note_plain(drafts, revision, stencil, stored)
+                await self._on_plain_written(drafts, revision, stencil, stored)
         finally:
             for task in sent[-2:]:
                 if not task.cancel() and not task.cancelled():
@@ -184,7 +184,7 @@ class Submitter:
                 return done.revision
         return 0
 
-    async def _note_plain(
+    async def _on_plain_written(
         self, drafts: Sequence[Draft], revision: Revision, stencil: Stencil, stored: dict[str, Job]
     ) -> None:
         """Add the jobs of a batch to `stored`. If `revision` is 0, first write those that do not exist yet."""
@@ -307,12 +307,12 @@ class Submitter:
         if not (order := self._take_next_order()):
             return False
         _set(job, "order", order)
-        is_unchanged, advance = self._counting(order)
+        is_unchanged, advance = self._counter_update(order)
         written = await self._table.write(None, job, is_unchanged, also=[advance])
         if written is None:
             return False
         self._counter, self._is_alone = job.order, True
-        await self._note([written], stored)
+        await self._on_written([written], stored)
         return True
 
     def _take_next_order(self) -> int:
@@ -323,7 +323,7 @@ class Submitter:
         self._is_alone = False  # until this write succeeds, other tasks must not expect the same number
         return counter + 1
 
-    def _counting(self, order: int) -> tuple[Compare, Put]:
+    def _counter_update(self, order: int) -> tuple[Compare, Put]:
         """The condition and the operation with which a transaction takes this order number from the counter."""
         return Value(self._counter_key) == b"%d" % (order - 1), Put(self._counter_key, b"%d" % order)
 
@@ -373,7 +373,7 @@ class Submitter:
             written = (await self._table.write_batch(changes)).jobs
         except (RequestTooLarge, TooManyOperations):
             written = [None] * len(changes)
-        await self._note([job for job in written if job is not None], stored)
+        await self._on_written([job for job in written if job is not None], stored)
         await self._write_each([change.new for change in changes if change.new.id not in stored], stored)
 
     async def _write_each(self, jobs: Sequence[Job], stored: dict[str, Job]) -> None:
@@ -383,9 +383,9 @@ class Submitter:
                 if (written := await self._table.find(job.id)) is not None:
                     _check_same(written, job)
                     break
-            await self._note([written], stored)
+            await self._on_written([written], stored)
 
-    async def _note(self, written: Sequence[Job], stored: dict[str, Job]) -> None:
+    async def _on_written(self, written: Sequence[Job], stored: dict[str, Job]) -> None:
         stored.update((job.id, job) for job in written)  # first, because the next line can fail
         stored.update((job.id, job) for job in await recheck_dependencies(self._table, written))
         await self._kinds.on_submitted(written)
@@ -395,7 +395,7 @@ _set: Final = object.__setattr__
 """Sets a field of a frozen job that nobody else has seen yet. Copying the job at each step would take twice as long."""
 
 
-def _name_jobs(error: RaftKVError, ids: Sequence[str], stored: dict[str, Job]) -> None:
+def _add_ids_to_error(error: RaftKVError, ids: Sequence[str], stored: dict[str, Job]) -> None:
     """Add two lists of ids to the details of a write's error: the jobs that exist, and those to submit again."""
     submitted, unconfirmed = [each for each in ids if each in stored], [each for each in ids if each not in stored]
     error.details = {**error.details, "submitted": submitted, "unconfirmed": unconfirmed}
@@ -424,7 +424,7 @@ def _plain_batches(drafts: Iterable[Draft]) -> list[list[Draft]]:
     return plain
 
 
-def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
+def _build_jobs(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
     """Build the jobs.
 
     Returns them, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest.

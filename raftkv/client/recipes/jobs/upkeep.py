@@ -127,7 +127,7 @@ class Upkeep:
         # If another program uses this key, the workers cannot take turns, and each keeps its own cursor.
         if last is not None:
             self._cursor = last.cursor
-            noted = await self._note(0 if last_upkeep is None else last_upkeep.mod_revision)
+            noted = await self._record_upkeep(0 if last_upkeep is None else last_upkeep.mod_revision)
             if not noted:
                 return False
         ended = await self.end_lost() if running else []
@@ -140,10 +140,10 @@ class Upkeep:
         if waiting:
             self._cursor = await self.tell_some(self._cursor)
             if noted:
-                await self._note(noted)
+                await self._record_upkeep(noted)
         return bool(ended or begun)
 
-    async def _note(self, revision: Revision) -> Revision:
+    async def _record_upkeep(self, revision: Revision) -> Revision:
         """Record an upkeep in `NAME/tended`, if that key still has this mod revision (0 if it was missing).
 
         Returns the new revision, or 0 if another client was faster.
@@ -407,13 +407,13 @@ class Upkeep:
         """
         table = self._table
         for _ in range(NEEDED_MAX):
-            cursor = await self._needed_behind(cursor)
+            cursor = await self._next_dependency(cursor)
             if not cursor:
                 break
             await table.tell_waiting(cursor, (await table.states([cursor]))[cursor])
         return cursor
 
-    async def _needed_behind(self, cursor: str) -> str:
+    async def _next_dependency(self, cursor: str) -> str:
         """The id of the next dependency after `cursor` in the index `w/`, or "" at the end of the index."""
         table = self._table
         start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # skips all keys of `cursor`

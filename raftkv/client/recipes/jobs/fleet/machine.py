@@ -255,7 +255,7 @@ class Machine:
         for job, start in list(self._starts.items()):
             if start.has_joined:
                 await start.settle(stays=staying.get(job) == start.offer)
-                await self._go_on(job, presence, run_job)
+                await self._run_or_free(job, presence, run_job)
 
         is_done = True
         for one in self._fitting(offers):
@@ -281,7 +281,7 @@ class Machine:
                 raise
             if start.job is not None and start.job.attempt.job.workers == 1:
                 self._published = records
-            is_done &= await self._go_on(one.job, presence, run_job)
+            is_done &= await self._run_or_free(one.job, presence, run_job)
         await self._publish(presence, offers)
         return is_done
 
@@ -351,7 +351,7 @@ class Machine:
             pass
         return Start(one.queue, self._queues[one.queue], one.offer, devices, self._address, port)
 
-    async def _go_on(self, job: tuple[str, str], presence: LeaseHandle, run_job: RunJob) -> bool:
+    async def _run_or_free(self, job: tuple[str, str], presence: LeaseHandle, run_job: RunJob) -> bool:
         """Run the job if it has started, or free its room if it has no claim. Returns whether it has a claim."""
         start = self._starts[job]
         if start.job is not None:

@@ -76,7 +76,7 @@ class _Placer:
         await self._mirror.load()
         try:
             upkeep = keep_trying(self._kv, "look after the queue", self._keep_up)
-            await side_by_side(self._mirror.follow(), self._place_always(), upkeep)
+            await side_by_side(self._mirror.follow(), self._place_forever(), upkeep)
         finally:
             if self._requests is not None:
                 await self._requests.close()
@@ -90,7 +90,7 @@ class _Placer:
                 await upkeep.run(last)
             await asyncio.sleep(UPKEEP_S)
 
-    async def _place_always(self) -> None:
+    async def _place_forever(self) -> None:
         mirror = self._mirror
         while True:
             self._changed.clear()
