@@ -1,15 +1,14 @@
-"""A cluster in memory, for the tests of programs that use raftkv: the fixture `raftkv_cluster` of pytest
-(docs/programs.md).
+"""The pytest fixture `raftkv_cluster`: a cluster in memory, for testing programs that use raftkv.
 
-It has to be named in conftest.py. If it came with the package, pytest would compile all of raftkv with rewritten
-assertions, in every project that has it.
+Enable it with `pytest_plugins = ["raftkv.testing"]` in your conftest. It is not loaded automatically, because pytest
+would then compile all of raftkv with rewritten assertions, in every project that has raftkv installed.
 
-All clients of the process are on it during a test, whatever their endpoints. The data, their rules and the upkeep of
-jobs are those of a member (raftkv.server), without replication, users and members.
+During a test, all clients of the process use this cluster, whatever their endpoints. It runs a real member's code for
+the data and the upkeep of jobs, but has no replication, users or membership changes.
 
-Time is virtual, and passes only while a client waits. If the whole program waits, it passes about a hundred times as
-fast as usual (pace.py). For asyncio it does so in steps of a millisecond for each turn of the event loop, so a test
-without threads and sleeps takes the same course each time.
+Time is virtual, and passes only while a client waits. While the whole program waits, it passes about a hundred times
+faster than real time. Under asyncio it then advances by a millisecond per event loop iteration, so a test without
+threads and sleeps is deterministic.
 """
 
 import os
@@ -25,9 +24,16 @@ __all__ = ["Cluster", "raftkv_cluster", "STEP_S", "_AsyncLine", "_Line"]
 
 @pytest.fixture
 def raftkv_cluster() -> Iterator[Cluster]:
-    """A cluster in memory, with virtual time: all clients are on it during the test, whatever their endpoints."""
+    """Run the test on an empty cluster in memory, with virtual time.
+
+    All clients of the process use it during the test, whatever their endpoints. That includes clients that were created
+    before the test; they return to their real cluster afterwards. Other processes cannot reach it.
+
+    Yields:
+        The `Cluster`, with which the test can advance time and disconnect clients.
+    """
     cluster = Cluster()
-    with pytest.MonkeyPatch.context() as patch:  # not the test's own, which the test may undo
+    with pytest.MonkeyPatch.context() as patch:  # not the test's `monkeypatch`, which the test may undo
         cluster.take_over(patch.setattr)
         patch.setenv(TEST_VARIABLE, "1")
         if os.environ.get("RAFTKV_ENDPOINTS"):  # a program may pass only this variable on to a process
@@ -38,6 +44,9 @@ def raftkv_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def _raftkv_cluster_first(request: pytest.FixtureRequest) -> None:
-    """The other fixtures of a test may use a client, too. Those that a plugin uses automatically come before them."""
+    """Set up `raftkv_cluster` before the test's other fixtures, which may use a client, too.
+
+    This works because pytest runs the autouse fixtures of a plugin first.
+    """
     if "raftkv_cluster" in request.fixturenames:
         request.getfixturevalue("raftkv_cluster")

@@ -1,4 +1,4 @@
-"""The cluster in memory, and the engines by which clients use it."""
+"""The cluster in memory, and the engines that connect clients to it."""
 
 import asyncio
 import threading
@@ -53,21 +53,28 @@ from raftkv.wire.protocol import KEEP_ALIVE, MEMBERS, PING, STATUS, WAIT, WATCH_
 from raftkv.wire.validate import validate
 
 STEP_S: Final = 0.001
-"""How long a request takes."""
+"""The virtual time that one request takes."""
 POLL_S: Final = 0.001
-"""By the machine's clock: how often a thread checks what it waits for."""
+"""How often a waiting thread checks its condition, in real time."""
 ROUND_STEPS: Final = 100
-"""Tasks let time pass in so many steps between two checks that the whole program waits."""
+"""Tasks advance time by this many steps before they check again that the whole program is waiting."""
 NEVER: Final = float("inf")
 ENDPOINT: Final = "memory"
 MEMBER: Final = {"id": 1, "name": "n1", "address": "127.0.0.1:2379", "peer_address": "127.0.0.1:2380"}
 
 
 class Cluster:
-    """A cluster in memory. The fixture `raftkv_cluster` makes one for a test.
+    """A cluster in memory, with virtual time. The fixture `raftkv_cluster` creates one for each test.
 
-    Without `upkeep`, only workers end the attempts of jobs and queue those that are due, as on etcd. Without `paced`,
-    time passes fast whenever a client waits, whatever the rest of the program does.
+    Args:
+        limits: The limits of the store. None means a member's defaults, with a store of 64 MiB.
+        upkeep: Whether the cluster does the leader's upkeep of jobs. If False, only workers end the attempts of
+            jobs and queue the jobs that are due, as on etcd.
+        paced: Whether time passes fast only while the whole program waits. If False, it does so whenever a client
+            waits, whatever the rest of the program does.
+
+    Attributes:
+        now_s: The virtual seconds since the cluster was created.
     """
 
     def __init__(self, limits: Limits | None = None, *, upkeep: bool = True, paced: bool = True) -> None:
@@ -77,25 +84,32 @@ class Cluster:
         self.store.attach_watch_hub(self._hub)
         self.lock = SignalSafeLock()
         self.now_s = 0.0
-        """Seconds since its start."""
+        """The virtual seconds since the cluster was created."""
         self.started_at = time()
         self.on_write: Callable[[], None] = lambda: None
         """Called after each write."""
         self.is_connected = True
         self._disconnected: set[engine_choice.Factory] = set()  # each client has a factory of its own
         self._lines: dict[_Line, None] = {}
-        self._deadlines: dict[int, float] = {}  # of leases
-        self._next_event_s = NEVER  # or earlier
+        self._deadlines: dict[int, float] = {}  # when each lease expires, by its id
+        self._next_event_s = NEVER  # nothing is due before this time
         self._upkeep = MemoryUpkeep(self._execute) if upkeep else None
         self._pace = Pace(follows_program=paced)
-        self._fast_steps: dict[object, int] = {}  # left in this round, by event loop
-        self._slow_until: dict[object, float] = {}  # by the machine's clock
-        self._moved: list[Any] = []  # clients that are older than the test
-        self._earlier_threads: set[threading.Thread] | None = None  # None: it has not taken over
+        self._fast_steps: dict[object, int] = {}  # the steps left in this round, by event loop
+        self._slow_until: dict[object, float] = {}  # until when each event loop follows real time
+        self._moved: list[Any] = []  # clients that were created before the test
+        self._earlier_threads: set[threading.Thread] | None = None  # None until `take_over`
         self._is_closed = False
 
     def connect(self, **options: Any) -> AsyncClient:
-        """An asyncio client of this cluster, with the options of raftkv.connect."""
+        """Create an asyncio client of this cluster.
+
+        Args:
+            **options: The options of `raftkv.connect`. `endpoints` and `tls` are ignored.
+
+        Returns:
+            A new client.
+        """
         # The client first gets a native engine, which opens nothing before a call.
         options.update(endpoints=ENDPOINT, tls=None)
         kv = AsyncClient(**options)
@@ -103,7 +117,14 @@ class Cluster:
         return kv
 
     def advance(self, seconds: float) -> None:
-        """Let time pass at once. Clients keep their leases alive meanwhile."""
+        """Advance virtual time at once, without waiting.
+
+        Everything that is due meanwhile happens in order. Connected clients keep their leases alive, and other leases
+        expire.
+
+        Args:
+            seconds: How far to advance the time.
+        """
         with self.lock:
             began_s, ends_s = self.now_s, self.now_s + seconds
             while self._next_event_s <= ends_s:
@@ -114,14 +135,23 @@ class Cluster:
                 self._hub.tick(round(1000 * ends_s))  # for watches with `progress`
 
     def disconnect(self, kv: Client | AsyncClient | None = None) -> None:
-        """From now on no call of this client (None: of any) is answered, and its leases end with their TTL.
+        """Cut a client off from the cluster, until `reconnect`.
 
-        So others see what they see when its process fails.
+        Its calls get no answer, its watches get no events, and its leases expire after their TTL. To other clients it
+        looks as if its process had failed.
+
+        Args:
+            kv: The client to disconnect. None disconnects all clients.
         """
         self._set_connected(kv, False)
 
     def reconnect(self, kv: Client | AsyncClient | None = None) -> None:
-        """End a `disconnect`."""
+        """Undo a `disconnect` with the same argument.
+
+        Args:
+            kv: The client to reconnect. None undoes `disconnect()`, but clients that were disconnected
+                individually stay disconnected.
+        """
         self._set_connected(kv, True)
 
     def _set_connected(self, kv: Client | AsyncClient | None, is_connected: bool) -> None:
@@ -132,18 +162,18 @@ class Cluster:
                 self._disconnected.discard(kv._engine_factory)
             else:
                 self._disconnected.add(kv._engine_factory)
-            self.expect(self.now_s)  # leases that were dropped meanwhile
+            self.expect(self.now_s)  # revoke the leases that were dropped while disconnected
             self._pace.on_change()
             self._deliver()
 
     def take_over(self, patch: Callable[[object, str, object], None]) -> None:
-        """Use it for all clients of this process, old and new. `patch` is `setattr` of pytest's monkeypatch."""
+        """Make all existing and future clients of this process use this cluster. `patch` is `monkeypatch.setattr`."""
         self.set_clocks(patch)
         patch(engine_choice, "choose_engine", partial(_MemoryFactory, self))
-        patch(pickling, "_make", refusals.remake)  # a pickle names the function that makes its client
+        patch(pickling, "_make", refusals.remake)  # pickles then name `remake` as their constructor
         self._earlier_threads = set(threading.enumerate())
         factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
-        # Not `copy`: a garbage collection within it can remove a client, and leaves a damaged copy in Python 3.11.
+        # Not `dict.copy`: a garbage collection during it can remove a client, which corrupts the copy in Python 3.11.
         for kv in [each() for each in list(engine_choice.clients.values())]:
             if not hasattr(kv, "_kv_engine") or kv is None or kv._is_closed:  # its constructor may have failed
                 continue
@@ -155,11 +185,14 @@ class Cluster:
                 self._moved.append(kv)
 
     def set_clocks(self, patch: Callable[[object, str, object], None]) -> None:
-        """Make all verbs, leases and recipes of this process use its time."""
+        """Make all verbs, leases and recipes of this process use the cluster's virtual time."""
         patch(clock, "source", _VirtualClock(self))
 
     def close(self) -> None:
-        """End the calls that still wait, such as those of other threads. What clients still hold is lost."""
+        """End the calls that are still waiting, for example in other threads.
+
+        Leases that clients still hold are lost.
+        """
         with self.lock:
             self._is_closed = True
             for line in list(self._lines):
@@ -171,33 +204,33 @@ class Cluster:
             refusals.left_running.update(set(threading.enumerate()) - self._earlier_threads)
 
     def end_lease(self, lease_id: int) -> int:
-        """End a lease, with its keys. Returns how many there were. Its client does not know it yet."""
+        """Revoke a lease without notifying its client. Returns the number of keys that were deleted."""
         self._deadlines.pop(lease_id, None)
         return int(self._apply([LEASE_REVOKE, 0, lease_id])[2]) if lease_id in self.store.leases else 0
 
-    # For its clients.
+    # Methods for the engines.
 
     def add(self, line: "_Line") -> None:
-        """A client was opened."""
+        """Register a client that was opened."""
         self._lines[line] = None
         line.is_closed = self._is_closed
 
     def remove(self, line: "_Line") -> None:
-        """A client was closed."""
+        """Unregister a client that was closed."""
         self._lines.pop(line, None)
 
     def expect(self, at_s: float) -> None:
-        """Something is due at this time."""
+        """Note that something is due at this virtual time, so that `advance` stops there."""
         self._next_event_s = min(self._next_event_s, at_s)
 
     def answer(self, command: Command) -> Answer:
-        """Carry out a command that needs no waiting."""
+        """Execute a command that does not wait, and return its answer. That takes STEP_S of virtual time."""
         with self.lock:
             self.advance(STEP_S)
             return self._execute(command)
 
     def pass_time(self) -> None:
-        """A thread waits: let a little time pass."""
+        """Let a little time pass. A waiting thread calls this between two checks of its condition."""
         with self.lock:
             self.advance(self._pace.begin_pause())
         began_at = monotonic()
@@ -209,14 +242,14 @@ class Cluster:
                 self._pace.on_resumed()
 
     async def pass_time_async(self) -> None:
-        """A task waits: let a little time pass. While that is fast, this does not suspend the task."""
+        """Let a little time pass for a waiting task. While time passes fast, this does not suspend the task."""
         loop, began_at = asyncio.get_running_loop(), monotonic()
         with self.lock:
             if not self._fast_steps.get(loop) and began_at >= self._slow_until.get(loop, 0.0):
                 if self._pace.may_loop_hurry():
                     self._fast_steps[loop] = ROUND_STEPS
                 else:
-                    self._slow_until[loop] = began_at + POLL_S  # its other tasks need not check again
+                    self._slow_until[loop] = began_at + POLL_S  # the loop's other tasks need not check again
             if self._fast_steps.get(loop):
                 self._fast_steps[loop] -= 1
                 self.advance(STEP_S)
@@ -228,7 +261,7 @@ class Cluster:
             self.advance(self._pace.elapsed_s(began_at))
 
     def wait(self, command: Command, take: Callable[[Answer], None]) -> Callable[[], None]:
-        """Start a WAIT. Returns what ends it. Raises RaftKVError."""
+        """Start a WAIT, whose answer is passed to `take`. Returns a function that cancels it. Raises RaftKVError."""
         with self.lock:
             wait = self._hub.waits.add(command, take, 0)
 
@@ -240,7 +273,7 @@ class Cluster:
         return end
 
     def watch(self, state: WatchState, sink: "_Sink") -> Callable[[], None]:
-        """Start a watch. Returns what ends it."""
+        """Start a watch. Returns a function that cancels it."""
         with self.lock:
             self._pace.on_request()
             try:
@@ -300,7 +333,7 @@ class Cluster:
         while self._hub.has_backlog:
             self._hub.step()
 
-    # Leases, and what else is due at some time.
+    # Leases and other timed events.
 
     def _run_due(self) -> None:
         self._next_event_s = NEVER
@@ -320,7 +353,7 @@ class Cluster:
             self.expect(self._upkeep.look_at(lost_keys, self.now_s))
 
     def _renew(self, lease_id: int) -> int:
-        """Returns the TTL in ms; 0 if there is no such lease."""
+        """Renew a lease. Returns its TTL in milliseconds, or 0 if there is no such lease."""
         lease = self.store.leases.get(lease_id)
         if lease is None:
             return 0
@@ -365,7 +398,7 @@ class _VirtualClock(clock.Clock):
 
 
 class _Line:
-    """The way of one engine to the cluster. It is both the engine's dispatcher and its renewer of leases."""
+    """The connection of one engine to the cluster. It is both the engine's dispatcher and its lease renewer."""
 
     is_of_another_process: Final = False
 
@@ -396,7 +429,7 @@ class _Line:
         raise AssertionError("the last one is an answer")
 
     def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
-        """As `call`: there is one member."""
+        """The same as `call`, because there is only one member."""
         return self.call(command, kind, timeout_s)
 
     def answers(self, command: Command, timeout_s: float | None) -> Iterator[Answer | None]:
@@ -432,7 +465,7 @@ class _Line:
             raise ClientClosed()
 
     def close(self) -> None:
-        """Release what the client holds."""
+        """Close the client, and revoke its unshared leases if it is connected."""
         with self.lock:
             if self.is_closed:
                 return
@@ -447,7 +480,7 @@ class _Line:
         self.is_closed = True
         self.cluster.remove(self)
         for renewal in list(self._renewals):
-            with suppress(RuntimeError):  # a task still waits for the loss, in an event loop that is closed
+            with suppress(RuntimeError):  # a task may still wait for the loss in an event loop that is closed
                 renewal.lose()
         self._renewals.clear()
 
@@ -466,7 +499,10 @@ class _Line:
         self._renewals.pop(renewal, None)
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease when time next passes with a connection. The garbage collector may call this at any point."""
+        """Revoke a lease the next time that the clock advances while the client is connected.
+
+        The garbage collector may call this at any point.
+        """
         self._dropped.append(lease_id)
         self.cluster.expect(self.cluster.now_s)
 
@@ -475,7 +511,7 @@ class _Line:
         return [renewal.lease_id for renewal in self._renewals if not renewal.shared and not renewal.released]
 
     def renew_due(self) -> None:
-        """Renew the leases for which that is due, and report the others at risk or lost."""
+        """Renew the leases that are due. If that is not possible, report them as at risk or lost."""
         now = self.cluster.now_s
         while self._dropped and self.is_connected:
             self.cluster.end_lease(self._dropped.popleft())
@@ -497,18 +533,18 @@ class _Line:
 
 
 class _AsyncLine(_Line):
-    """The same for asyncio."""
+    """The connection of an asyncio engine to the cluster."""
 
     def __init__(self, factory: "_MemoryFactory", timeout_s: float) -> None:
         super().__init__(factory, timeout_s)
         self.home: object = asyncio.get_running_loop()
 
     async def between(self) -> None:
-        """Between two steps of time, and before each request, other tasks can go on."""
+        """Let other tasks run. Called before each request, and between two steps of time."""
         await asyncio.sleep(0)
 
     async def submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        """As `call`."""
+        """The asyncio version of `call`."""
         await self.between()
         for answer in self.answers(command, timeout_s):
             if answer is not None:
@@ -518,11 +554,11 @@ class _AsyncLine(_Line):
         raise AssertionError("the last one is an answer")
 
     async def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:  # type: ignore[override]
-        """As `submit`."""
+        """The same as `submit`, because there is only one member."""
         return await self.submit(command, kind, timeout_s)
 
     async def close(self) -> None:  # type: ignore[override]
-        """As that of _Line."""
+        """The asyncio version of `close`."""
         super().close()
 
 
@@ -598,7 +634,8 @@ class _MemoryWatches(Watches):
     def __init__(self, line: _AsyncLine) -> None:
         self._line = line
         self.home = line.home
-        self._cancels: dict[Feed, Callable[[], None] | None] = {}  # None: it has not reached the cluster yet
+        # The function that cancels each watch, or None if the watch has not reached the cluster yet.
+        self._cancels: dict[Feed, Callable[[], None] | None] = {}
         self._answers: deque[tuple[Feed, Answer]] = deque()
         self._ticking: asyncio.Task[None] | None = None
         self._limits: dict[asyncio.Timeout, float] = {}
@@ -620,7 +657,7 @@ class _MemoryWatches(Watches):
                 await cluster.pass_time_async()
             for limit in [limit for limit, ends_s in self._limits.items() if ends_s <= cluster.now_s]:
                 del self._limits[limit]
-                with suppress(RuntimeError):  # its event came in time
+                with suppress(RuntimeError):  # the consumer has already left the timeout's block
                     limit.reschedule(0)
 
     def add(self, watch: Feed) -> None:
@@ -648,7 +685,7 @@ class _MemoryWatches(Watches):
 
     def _take(self, watch: Feed, answer: Answer) -> None:
         self._answers.append((watch, answer))
-        if running_loop() is self.home:  # any thread can write, but only this one may wake the consumer
+        if running_loop() is self.home:  # any thread can write a key, but only the loop's thread may wake the consumer
             self._receive()
 
     def _receive(self) -> None:
@@ -703,7 +740,7 @@ class _AsyncMemoryEngine(AsyncBaseEngine[_AsyncLine]):
 
 
 class _MemoryFactory:
-    """Makes the engines of one client, whatever its endpoints: its own, and that of `kv.start`."""
+    """Creates the engines of one client, whatever its endpoints: the main engine, and the engine of `kv.start`."""
 
     def __init__(self, cluster: Cluster, target: Target) -> None:
         self.cluster = cluster

@@ -1,11 +1,11 @@
-"""How fast virtual time passes while a client waits: fast if the whole program waits, and else as the machine's clock.
+"""Decides how fast virtual time passes while a client waits: fast if the whole program waits, and else in real time.
 
-A thread or a task that does something else, such as a sleep under a lock, needs its time by the machine's clock. If
-virtual time ran ahead meanwhile, timeouts and leases would end that last on a real cluster.
+A thread or task that does something else, such as sleeping under a lock, needs real time. If virtual time ran ahead
+meanwhile, timeouts and leases would expire that would not expire on a real cluster.
 
-A thread counts as working unless it is known to wait for the cluster or for another thread. So a kind of waiting that
-is not known here makes a test slower, and does not change its result. Tasks mostly wait for each
-other, so a task counts as working only in a sleep, or while it waits for a stream or a process.
+A thread counts as working unless it is known to wait for the cluster or for another thread. So an unrecognised kind of
+waiting makes a test slower, but does not change its result. Tasks mostly wait for each other, so a task counts as
+working only while it sleeps, or waits for a stream or a subprocess.
 """
 
 import asyncio
@@ -21,30 +21,34 @@ from typing import Any, Final, Iterator
 
 SPEED: Final = 100
 ROUND_S_MAX: Final = 1.0
-"""Of virtual time, between two checks that all threads wait."""
+"""The most virtual time that passes between two checks that all threads are waiting."""
 
 
 class Pace:
-    """Decides for one cluster. Its methods are called under the cluster's lock."""
+    """The pace of one cluster's time. Its methods are called under the cluster's lock.
+
+    A new round begins with each change that may end a wait. Time passes fast only when every waiting thread has checked
+    its condition in the current round.
+    """
 
     def __init__(self, *, follows_program: bool) -> None:
         self._follows_program = follows_program
         self._unrelated = set(threading.enumerate()) - {threading.current_thread()}  # those of pytest, for example
         self._round = 0
-        self._seen: dict[threading.Thread, int] = {}  # the round after which a thread has checked what it waits for
+        self._seen: dict[threading.Thread, int] = {}  # the round in which each thread last checked its condition
         self._waiting: dict[threading.Thread, int] = {}
         self._passed_at = self._hurried_at = 0.0
 
     def on_request(self) -> None:
-        """This thread belongs to the program, also if it is older than the cluster."""
+        """Count the calling thread as part of the program, even if it is older than the cluster."""
         self._unrelated.discard(threading.current_thread())
 
     def on_change(self) -> None:
-        """Something has happened that may end a wait. Time is slow until all waiting threads have seen it."""
+        """Begin a new round, because a wait may have ended. Time is slow until all waiting threads have checked."""
         self._round += 1
 
     def begin_pause(self) -> float:
-        """This thread has to wait on. Returns the seconds of virtual time that pass at once."""
+        """Note that this thread keeps waiting. Returns the seconds of virtual time to skip at once."""
         thread = threading.current_thread()
         self._waiting[thread] = self._seen.get(thread, -1)
         if self._follows_program and (self._waiting[thread] != self._round or not self._others_wait()):
@@ -55,12 +59,15 @@ class Pace:
         return min(SPEED * elapsed_s, ROUND_S_MAX)
 
     def end_pause(self, began_at: float) -> float:
-        """This thread has slept since `began_at`. Returns the seconds of that sleep that nobody has let pass yet."""
+        """Note that this thread has slept since `began_at`.
+
+        Returns the seconds of that sleep that are not counted yet.
+        """
         self._waiting.pop(threading.current_thread(), None)
         return self.elapsed_s(began_at)
 
     def on_resumed(self) -> None:
-        """This thread is about to check what it waits for."""
+        """Note that this thread is about to check its condition."""
         self._seen[threading.current_thread()] = self._round
 
     def may_loop_hurry(self) -> bool:
@@ -69,7 +76,7 @@ class Pace:
             return True
         if _has_sleeping_task(asyncio.get_running_loop()):
             return False
-        # Its tasks poll, so other threads cannot tell that it waits. This note ends with the round.
+        # Mark this thread as waiting for this round. Its tasks poll, so other threads cannot tell that from its stack.
         self._waiting[threading.current_thread()] = self._round
         if not self._others_wait():
             return False
@@ -77,7 +84,7 @@ class Pace:
         return True
 
     def elapsed_s(self, since: float) -> float:
-        """The seconds of the machine since then. Each is returned only once, however many threads and tasks wait."""
+        """Return the real seconds since `since`. Each second is counted once, however many threads and tasks wait."""
         now = monotonic()
         elapsed_s, self._passed_at = now - max(self._passed_at, since), now
         return elapsed_s
@@ -90,14 +97,14 @@ class Pace:
 
 
 def _waits_for_a_thread(frame: FrameType | None, frames: dict[int, FrameType]) -> bool:
-    """Whether the thread with this innermost frame goes on only after another thread has done something."""
+    """Whether the thread with this innermost frame is blocked until another thread does something."""
     if frame is None or frame.f_back is None:  # it is just starting
         return False
     code, caller = frame.f_code, frame.f_back
     if code is threading.Condition.wait.__code__:  # also events, semaphores, queues and futures
         names = frame.f_locals
         is_unnotified = names.get("waiter") in names["self"]._waiters
-        # The timeout of an event is often a sleep, whereas that of a result only guards against a hang.
+        # A wait for an event with a timeout is often a sleep, whereas a timeout on a result only guards against a hang.
         is_for_result = caller.f_code in (Future.result.__code__, Future.exception.__code__, Queue.get.__code__)
         return is_unnotified and (names["timeout"] is None or is_for_result)
     if threading.Thread.join.__code__ in (code, caller.f_code):
@@ -111,7 +118,7 @@ def _waits_for_a_thread(frame: FrameType | None, frames: dict[int, FrameType]) -
 
 
 def _has_sleeping_task(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a task waits for the machine's clock, a stream or a process, none of which virtual time brings nearer."""
+    """Whether a task waits for real time, a stream or a subprocess. Advancing virtual time does not end such a wait."""
     return any(
         (frame.f_code is asyncio.sleep.__code__ and frame.f_locals["delay"] > 0)
         or frame.f_globals.get("__name__") in ("asyncio.streams", "asyncio.subprocess")
@@ -121,10 +128,10 @@ def _has_sleeping_task(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def _frames_of(awaited: Any) -> Iterator[FrameType]:
-    """Those of a coroutine and of all that it awaits, from the outside inwards."""
+    """Yield the frames of a coroutine and of everything that it awaits, outermost first."""
     while True:
         if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "anext_awaitable"):
-            awaited = gc.get_referents(awaited)[0]  # a step of a generator has no attribute that names it
+            awaited = gc.get_referents(awaited)[0]  # these awaitables have no attribute that refers to their generator
         elif (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)) is not None:
             yield frame
             awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)

@@ -1,6 +1,7 @@
-"""Keeps from a real cluster what outlasts a test or leaves its process: its threads, and the clients that it pickles.
+"""Keeps a test from reaching a real cluster through threads that outlast it, or through clients that it pickles.
 
-Importing this module guards `choose_engine` for good, because these are used when the fixture is not active.
+Importing this module wraps `choose_engine` permanently, because such threads and clients are used while the fixture is
+not active.
 """
 
 import threading
@@ -29,8 +30,8 @@ def check_thread() -> None:
 
 
 def remake(cls: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Unpickle a client or recipe of a test. Where the fixture is not active, the client refuses all calls."""
-    # An error at this point would end a worker of multiprocessing.Pool, whose caller would then wait for ever.
+    """Unpickle a client or recipe that a test has pickled. Where the fixture is not active, it refuses all calls."""
+    # Do not raise here: that would kill a worker of multiprocessing.Pool, whose caller would then wait forever.
     token = _is_remaking.set(True)
     try:
         return cls(*args, **options)
@@ -51,7 +52,7 @@ class GuardedEngine:
 
     def bind(self) -> Any:
         self._check()
-        return self._guarded(self._engine.bind())  # the client keeps the function for all of its threads
+        return self._guarded(self._engine.bind())  # the client caches this function and calls it from all threads
 
     def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **options: Any) -> Any:

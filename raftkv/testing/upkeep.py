@@ -1,4 +1,4 @@
-"""The leader's upkeep of jobs and queues in memory: the code of a member, run to its end at once."""
+"""The leader's upkeep of jobs and queues, for the cluster in memory. It runs a member's code synchronously."""
 
 import math
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ from raftkv.wire.commands import OK, Answer, Command, error_of
 
 
 class MemoryUpkeep(JobUpkeep):
-    """`execute` carries out a command without letting time pass."""
+    """The upkeep on a cluster in memory. `execute` runs a command without advancing time."""
 
     def __init__(self, execute: Callable[[Command], Answer]) -> None:
         async def submit(command: Command, kind: int, timeout_s: float | None) -> Answer:
@@ -23,7 +23,7 @@ class MemoryUpkeep(JobUpkeep):
         async def has_key(key: bytes) -> bool:
             return await kv.get_kv(key) is not None
 
-        # All that the upkeep uses of an engine, and of a member's API.
+        # Stand-ins with only what the upkeep uses of an engine and of a member's API.
         engine: Any = SimpleNamespace(options=Options(session=False), bind=lambda: submit)
         api: Any = SimpleNamespace(view=SimpleNamespace(has_key=has_key))
         kv: Any = AsyncVerbs()
@@ -36,10 +36,13 @@ class MemoryUpkeep(JobUpkeep):
         return self._now_s
 
     async def _pause(self) -> None:
-        """It runs without an event loop."""
+        """Do nothing: there is no event loop to yield to."""
 
     def look_at(self, lost_keys: list[tuple[bytes, str]], now_s: float) -> float:
-        """Do what is due, also because these keys have ended with their leases. Returns when to call it again."""
+        """Do the upkeep that is due, including that for keys whose leases have ended.
+
+        Returns when to call this again.
+        """
         self._now_s = now_s
         self._note(lost_keys, now_s)
         while self._lost:

@@ -1,11 +1,11 @@
-"""Connections on asyncio.
+"""Connections to one member, on asyncio.
 
-MemberConnection connects, greets and logs in; Connection carries calls, and watch.py has the one for watches.
-
-Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session
-acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is a slotted
-object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its
-attempt ends, because only then is its session sequence finished. links.py and dispatcher.py decide where calls go next.
+MemberConnection connects, does the handshake and logs in. Connection carries calls; watch.py has the class for watches.
+Connection is the hot path of the asyncio client: all requests of one event loop iteration are sent in one write, after
+one session acknowledgement, and a lone request is sent at once. Answers are matched to calls by request id. A call is a
+slotted object and a future, without a task or a timer. A cancelled call stays in `waiters` until its answer arrives or
+its attempt ends, because only then is its sequence number finished. links.py and dispatcher.py decide where a call is
+sent next.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from raftkv.wire.commands import OK, Answer, Command
 
 
 class AsyncCall:
-    """One call of the application, over all its attempts."""
+    """One call of the application, across all its attempts."""
 
     __slots__ = (
         "attempt_deadline",
@@ -63,7 +63,7 @@ class AsyncCall:
         self.sequence = 0
 
     def finish(self) -> None:
-        """The call will not be sent again, so its session sequence is free."""
+        """Release the call's sequence number in its session. The call will not be sent again."""
         if self.sequence and self.session is not None:
             self.session.finish(self.sequence)
             self.sequence = 0
@@ -83,17 +83,18 @@ class MemberConnection(asyncio.Protocol):
         self.wire = wire
         self.received_at = loop.time()
         self.closed: asyncio.Future[RaftKVError] = loop.create_future()
-        """With the reason."""
+        """Resolves when the connection has closed. Its result is the reason."""
         self._options = options
         self._time = loop.time
         self._transport: asyncio.Transport | None = None
         self._timeout = StallTolerantTimeout(options.connect_timeout_s)
-        self._greeted = asyncio.Event()  # or it never will be
+        # Set when the handshake has finished or has failed.
+        self._greeted = asyncio.Event()
         self._reason: RaftKVError | None = None
         self._address = ""
 
     async def open(self, address: str) -> None:
-        """Connect, exchange greetings, and log in.
+        """Connect, do the handshake, and log in.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
@@ -112,9 +113,9 @@ class MemberConnection(asyncio.Protocol):
             raise
 
     async def _connect(self, host: str, port: int) -> None:
-        """To the first address of the host that accepts it.
+        """Connect to the first address of the host that accepts the connection.
 
-        They share the time, so that one that swallows packets leaves some for the next.
+        The addresses share the connect timeout, so that an address that drops packets leaves time for the next.
         """
         loop = asyncio.get_running_loop()
         failure = OSError(f"{host} has no address")
@@ -132,7 +133,7 @@ class MemberConnection(asyncio.Protocol):
         raise failure
 
     def ping(self) -> None:
-        """Any answer updates `received_at`."""
+        """Send a ping. Its answer, like any other, updates `received_at`."""
         self._write(self.wire.ping(self._options.connect_timeout_s))
 
     def close(self, reason: RaftKVError | None = None) -> None:
@@ -144,13 +145,13 @@ class MemberConnection(asyncio.Protocol):
             self.closed.set_result(self._reason or connection_lost_error(None))  # it was never open
 
     def let_go(self) -> None:
-        """In a child of os.fork: leave the socket to the parent."""
+        """In a forked child: detach from the socket, which belongs to the parent."""
         let_go(self._transport)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's are no subclass
+        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
         self._transport = stream
-        if hasattr(stream, "max_size"):  # of asyncio's own transports, not of uvloop's
+        if hasattr(stream, "max_size"):  # asyncio's own transports have this attribute, uvloop's do not
             stream.max_size = READ_BYTES
         stream.write(self.wire.greeting(self._options.connect_timeout_s))
 
@@ -165,7 +166,7 @@ class MemberConnection(asyncio.Protocol):
         self._greeted.set()
 
     def _receive(self, data: bytes) -> list[tuple[int, Answer]]:
-        """The answers that follow those to the greeting and the login."""
+        """Decode received bytes and advance the handshake and the login. Returns all other answers."""
         answers = self.wire.receive(data)
         if reply := self.wire.take_reply():
             self._write(reply)
@@ -180,14 +181,14 @@ class MemberConnection(asyncio.Protocol):
 
 
 class ConnectionOwner(Protocol):
-    """What a Connection reports to: its link."""
+    """The callbacks by which a Connection reports to its link."""
 
     @property
     def on_answers(self) -> Callable[["Connection", list[tuple[AsyncCall, Answer]] | None], None]:
         """Called when answers have arrived, with the calls whose answer is an error."""
 
     def on_outdated_limits(self, connection: "Connection", call: AsyncCall) -> None:
-        """The call is too large by the greeting of this connection, but the limit may have been raised since."""
+        """The call exceeds the size limit from this connection's handshake, which may have been raised since."""
 
     def on_writable(self, connection: "Connection") -> None:
         """The connection may take calls again."""
@@ -202,29 +203,32 @@ class Connection(MemberConnection):
     def __init__(self, link: ConnectionOwner, wire: ClientProtocol, options: Options) -> None:
         super().__init__(wire, options)
         self.waiters: dict[int, AsyncCall] = {}
-        """By request id, in the order in which they were sent."""
+        """The calls that await an answer, by request id, in the order in which they were sent."""
         self.usable = False
-        """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to
-        be broken.
+        """Whether the connection accepts calls.
+
+        That is so if the handshake is done, the write buffer is not full, and the connection is not draining, broken,
+        or suspected to be broken.
         """
         self.draining = False
         self.timers: list[asyncio.TimerHandle] = []
-        """Timers of the link. They are cancelled when the connection closes."""
+        """The link's timers for this connection. They are cancelled when the connection closes."""
         self._link = link
         self._opened_at = asyncio.get_running_loop().time()
         self._call_soon = asyncio.get_running_loop().call_soon
         self._out: list[bytes] = []
         self._flushing = False
-        self._sends_one = False  # the last write had a single request: the next one does not wait for others
+        # True if the last write held a single request. The next lone request is then sent without waiting for others.
+        self._sends_one = False
         self._paused = False
         self._suspect = False
 
-    # Calls out.
+    # Sending calls.
 
     def send(self, call: AsyncCall, now: float) -> None:
-        """Send the call, together with the others of this loop turn.
+        """Send the call, in one write with the other calls of this event loop iteration.
 
-        A request that cannot be encoded fails its call.
+        The call fails if its request cannot be encoded.
         """
         wire = self.wire
         command = call.command
@@ -233,15 +237,17 @@ class Connection(MemberConnection):
             command = wire.forward(command, call.session)
         request_id = wire.last_id + 1
         remaining_s = call.deadline - now
-        try:  # ClientProtocol.request without its calls: a fifth of what a put costs here
+        # This is ClientProtocol.request, inlined: the function calls would be a fifth of what a put costs here.
+        try:
             frame = wire.pack(
                 (request_id, int(remaining_s * 1000) + 1 if remaining_s < 1e6 else TIMEOUT_MS_MAX, command)
             )
-        except Exception as error:  # msgpack cannot encode it: an error of the application, not of the connection
+        except Exception as error:  # msgpack cannot encode the request: only this call fails, not the connection
             call.fail(error)
             return
         if len(frame) > wire.request_bytes_max:
             assert wire.handshake is not None, "only greeted connections take calls"
+            # A connection that is older than the call may have outdated limits, so the call gets a new connection.
             if self._opened_at < call.started_at and wire.may_fit_now(command):
                 self._link.on_outdated_limits(self, call)
             else:
@@ -259,15 +265,15 @@ class Connection(MemberConnection):
                 self._call_soon(self._flush)
 
     def ping_if_silent(self, since: float) -> None:
-        """Send a ping if nothing was received since then, and the oldest request is older than that.
+        """Send a ping if nothing was received after `since`, although a request was already in flight then.
 
-        There is at least one request.
+        The caller ensures that at least one request is in flight.
         """
         if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
             self.ping()
 
     def mark_suspect(self) -> None:
-        """After a long idle time: take no calls until the member has answered a ping."""
+        """Accept no calls until the member has answered a ping. Used after a long idle time."""
         self._suspect = True
         self._update_usable()
         self.ping()

@@ -1,8 +1,6 @@
-"""One timer for the deadlines of all calls.
+"""One timer for the deadlines of all calls, because a timer per call would cost as much as the call itself.
 
-It wakes at the earliest one or a few times a second, and only while calls are in flight.
-
-A timer per call would cost as much as the call.
+The timer runs only while calls are in flight. It fires at the earliest deadline, and at least once per tick.
 """
 
 import asyncio
@@ -15,10 +13,10 @@ TICK_S_MIN: Final = 0.001
 
 
 class DeadlineTimer:
-    """Calls `sweep(now)`, which ends late calls and returns the earliest remaining deadline, or NEVER.
+    """Calls `sweep(now)`, which ends overdue calls and returns the earliest remaining deadline, or NEVER.
 
-    A wake-up that is late by more than a tick means that the event loop was stalled and has read no answers. Then
-    `on_stall` is called instead, and the sweep follows a tick later.
+    If the timer fires more than a tick late, the event loop was stalled and has not read the answers that arrived
+    meanwhile. The timer then calls `on_stall` instead, and sweeps one tick later.
     """
 
     __slots__ = ("_loop", "_on_stall", "_stopped", "_sweep", "_tick_s", "_timer", "at")
@@ -40,7 +38,7 @@ class DeadlineTimer:
         self._stopped = False
 
     def arm(self, now: float, deadline: float) -> None:
-        """Wake at this deadline at the latest."""
+        """Make sure that the timer fires no later than `deadline`."""
         if deadline >= self.at or self._stopped:
             return
         if self._timer is not None:
@@ -62,7 +60,7 @@ class DeadlineTimer:
             self.arm(now, now + self._tick_s)
             self._on_stall()
             return
-        earliest = now  # if the sweep raises, there is a next one
+        earliest = now  # if the sweep raises, the timer is still armed again
         try:
             earliest = self._sweep(now)
         finally:
@@ -71,8 +69,9 @@ class DeadlineTimer:
 
 
 def split_expired(calls: list[AsyncCall], now: float) -> tuple[list[AsyncCall], list[AsyncCall], float]:
-    """The calls that continue, those whose deadline passed or that were cancelled, and the earliest deadline of the
-    former.
+    """Split calls into those that continue and those that are overdue or cancelled.
+
+    Returns both lists, and the earliest deadline of the calls that continue.
     """
     if not calls:
         return calls, [], NEVER

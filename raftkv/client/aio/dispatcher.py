@@ -1,10 +1,10 @@
-"""Carries out the calls of the native engine for asyncio: retry.py decides, links.py connects, this file acts.
+"""Runs the calls of the native asyncio engine. retry.py decides what to try next, and links.py opens the connections.
 
-The hot path is `submit`: while the leader's connection works (`_fast_connection`), a call is sent on it at once. A
-Retry is created only when something fails. One timer serves the deadlines of all calls: it wakes at the earliest
-deadline or a few times a second, and only while calls are in flight.
+The hot path is `submit`: while the leader's connection works (`_fast_connection`), a call is sent on it at once. A call
+gets a Retry only when it leaves that path. One timer serves the deadlines of all calls (deadline_timer.py).
 
-threads/dispatcher.py is the same for threads. Both are written by hand, because they share little more than retry.py.
+threads/dispatcher.py is the counterpart for threads. Both are written by hand, because they share little more than
+retry.py.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 
 
 class AsyncDispatcher(Protocol):
-    """What carries out the calls of an engine for asyncio. AsyncNativeDispatcher describes the members."""
+    """Runs the calls of an asyncio engine. AsyncNativeDispatcher documents the attribute and the methods."""
 
     home: object
 
@@ -60,14 +60,14 @@ class AsyncDispatcher(Protocol):
 
 
 class AsyncNativeDispatcher:
-    """All calls of one asyncio client, in one event loop."""
+    """Runs all calls of one asyncio client, in one event loop."""
 
     def __init__(self, cluster_view: ClusterView, options: Options, *, window: int = WINDOW) -> None:
-        """`window`: how many writes can be under way."""
+        """`window` is the maximum number of writes in flight."""
         self.cluster_view = cluster_view
         self.loop = require_loop()
         self.home: object = self.loop
-        """Calls are taken in this event loop only (home_loop.py)."""
+        """The only event loop in which calls are accepted (home_loop.py)."""
         self._thread_id = get_ident()
         self._is_running = self.loop.is_running
         self._options = options
@@ -83,7 +83,7 @@ class AsyncNativeDispatcher:
         self._tasks: set[asyncio.Task[None]] = set()
         tick_s = min(TICK_S, options.attempt_timeout_s / 4)
         self._timer = DeadlineTimer(self.loop, tick_s, self._sweep_all, self._ping_silent_members)
-        self._timeout_s = options.timeout_s  # of calls without a `timeout`
+        self._timeout_s = options.timeout_s  # for calls without a `timeout`
         self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
         self._idle_s = options.idle_s
         self._closed = False
@@ -98,7 +98,8 @@ class AsyncNativeDispatcher:
 
         Raises InvalidRequest in another event loop than the client's.
         """
-        if get_ident() != self._thread_id or not self._is_running():  # asking for the running loop takes a system call
+        # These two checks are cheaper than asking for the running loop, which takes a system call.
+        if get_ident() != self._thread_id or not self._is_running():
             check_loop(self.home)
         now = self._time()
         if timeout_s is None:
@@ -112,7 +113,8 @@ class AsyncNativeDispatcher:
             command, kind, future, now, deadline, now + attempt_timeout_s if kind < WRITE_WITHOUT_SESSION else deadline
         )
         if tracing.tracer is not None:
-            call.on_retry = tracing.tracer.retry_listener()  # now, because retries run in callbacks of the event loop
+            # Get the listener now, in the caller's context: retries run in callbacks of the event loop.
+            call.on_retry = tracing.tracer.retry_listener()
         connection = self._fast_connection
         if (
             connection is None
@@ -125,6 +127,7 @@ class AsyncNativeDispatcher:
         else:
             session = connection.wire.session
             assert session is not None, "a WRITE goes to connections that greeted with the session"
+            # A new write must not overtake the writes that wait for room in the window.
             sequence = 0 if self._window_queue else session.open(now)
             if sequence:
                 command[1] = call.sequence = sequence
@@ -137,7 +140,7 @@ class AsyncNativeDispatcher:
         return future
 
     def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> asyncio.Future[Answer]:
-        """Like submit, but only to this address. `kind` is STALE_READ or LONG_READ."""
+        """Like `submit`, but send the call only to this address. `kind` is STALE_READ or LONG_READ."""
         check_loop(self.home)
         now = self._time()
         check_number(timeout_s)
@@ -175,7 +178,7 @@ class AsyncNativeDispatcher:
             await asyncio.wait(closing, timeout=CLOSE_TIMEOUT_S)
 
     def on_forked(self) -> None:
-        """In a child of os.fork: the event loop, the sessions and the sockets belong to the parent."""
+        """In a forked child: stop using the event loop, the sessions and the sockets, which belong to the parent."""
         self.home = PARENTS
         self._thread_id = 0
         self._closed = True
@@ -198,7 +201,10 @@ class AsyncNativeDispatcher:
         self._execute(call, call.retry.start(now), now)
 
     def _assign_sequence(self, call: AsyncCall, now: float) -> ClientSession | None:
-        """Give the write its sequence in the session that is returned. None: the session's window is full."""
+        """Give the write a sequence number, and return its session.
+
+        Returns None if the write has to wait: the session's window is full, or earlier writes are queued.
+        """
         sessions = self._sessions
         assert sessions is not None, "a WRITE is a write under a session"
         assert not call.sequence, "a write gets one sequence"
@@ -230,13 +236,14 @@ class AsyncNativeDispatcher:
         )
 
     def _retry_of(self, call: AsyncCall, link: Link) -> Retry:
-        """The call's Retry. It is created here if the first attempt was sent on the hot path."""
+        """Return the call's Retry, and create it if the first attempt was sent on the hot path."""
         if call.retry is None:
             call.retry = self._new_retry(call)
             call.retry.adopt_attempt(link.address, call.attempt_deadline)
         return call.retry
 
     def _execute(self, call: AsyncCall, decision: Decision, now: float) -> None:
+        """Carry out what the call's Retry has decided: send the call, wait, or fail it."""
         if call.retry is not None:
             call.deadline = call.retry.deadline
         if self._closed:
@@ -258,9 +265,10 @@ class AsyncNativeDispatcher:
             call.fail(decision.error)
 
     def _is_in_session(self, call: AsyncCall, now: float) -> bool:
-        """Connections are greeted with the current session.
+        """Make sure that the write belongs to the current session, which connections name in their handshake.
 
-        A write of an older session is started again in the current one, or ends if it may have happened.
+        A write of an older session moves to the current one, unless it may have been applied already; then it fails.
+        Returns False if the write has failed, or has to wait for room in the window.
         """
         sessions, retry = self._sessions, call.retry
         assert sessions is not None, "a WRITE is a write under a session"
@@ -287,7 +295,7 @@ class AsyncNativeDispatcher:
         self._execute(call, call.retry.on_wait_over(now), now)
 
     def _send_queued_writes(self) -> None:
-        """Send the writes that wait for the window, in their order, as far as it has room."""
+        """Send the queued writes in their order, for as long as the session's window has room."""
         now = self._time()
         while self._window_queue:
             call = self._window_queue[0]
@@ -301,7 +309,7 @@ class AsyncNativeDispatcher:
     # Connections.
 
     def new_wire(self) -> ClientProtocol:
-        """The protocol state of a new connection, with the current session."""
+        """Return the protocol state for a new connection, bound to the current session."""
         return self._options.new_wire(None if self._sessions is None else self._sessions.current)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -354,13 +362,13 @@ class AsyncNativeDispatcher:
         if self._sessions is not None:
             self._sessions.learn_ttl(handshake.session_ttl_s)
             if connection.wire.session is not self._sessions.current:
-                link.queue = calls  # the session changed while the connection was made
+                link.queue = calls  # the session changed while the connection was being opened
                 link.retire()
                 return
         self.on_link_writable(link, calls)
 
     def on_link_writable(self, link: Link, calls: list[AsyncCall]) -> None:
-        """The connection takes calls. These waited for it."""
+        """The link's connection accepts calls. Send the calls that waited for it."""
         now = self._time()
         self._prefer(link)
         for call in calls:
@@ -396,7 +404,7 @@ class AsyncNativeDispatcher:
     def on_link_answers(
         self, link: Link, connection: Connection, failed: list[tuple[AsyncCall, Answer]] | None
     ) -> None:
-        """Answers arrived. Calls whose answer is an error are in `failed`, and still have to be ended or repeated."""
+        """Answers have arrived. `failed` has the calls whose answer is an error; each is now failed or retried."""
         if failed is not None:
             self._on_failures(link, connection, failed)
         if self._window_queue:
@@ -411,6 +419,7 @@ class AsyncNativeDispatcher:
                 self._retire_links()
             retry = self._retry_of(call, link)
             stale = self._options.login is not None and error.code in STALE_LOGINS
+            # A connection logs in only when it is opened, so the retry needs a new one.
             if stale:
                 self._avoid(connection)
                 link.retire(connection)
@@ -421,7 +430,7 @@ class AsyncNativeDispatcher:
     # Deadlines.
 
     def _sweep_all(self, now: float) -> float:
-        """End the attempts whose time is over. Returns the earliest deadline of the others."""
+        """End the attempts that have timed out. Returns the earliest remaining deadline."""
         earliest = NEVER
         for link in list(self._links.values()):
             for connection in link.connections():
@@ -437,17 +446,17 @@ class AsyncNativeDispatcher:
         return min(earliest, queue_earliest)
 
     def _ping_silent_members(self) -> None:
-        """After a stall of this process: let members show that they are alive before their attempts are ended."""
+        """After a stall of this process, ping the members, so that they can answer before their attempts time out."""
         for link in self._links.values():
             link.ping_if_silent()
 
     def _sweep(self, link: Link, connection: Connection, now: float) -> float:
-        """The same for one connection."""
+        """End or extend the timed-out attempts on one connection. Returns its earliest remaining deadline."""
         waiters = connection.waiters
         if not waiters:
             return NEVER
-        # Each tick, a quarter of an attempt, sends a ping, so a working member has answered something within half an
-        # attempt, however slow the calls are.
+        # A tick is at most a quarter of the attempt timeout, and each tick pings a silent member. So a working member
+        # has answered something within half of the attempt timeout, however slow the calls are.
         attempt_s = self._options.attempt_timeout_s
         connection.ping_if_silent(now - attempt_s / 8)
         due = [(request_id, call) for request_id, call in waiters.items() if call.attempt_deadline <= now]

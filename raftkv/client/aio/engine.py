@@ -1,7 +1,7 @@
-"""The native engine for asyncio, and the base that it shares with the other engines for asyncio.
+"""The native asyncio engine, and the base class of all asyncio engines.
 
-An engine has three parts: a dispatcher for calls, the watches, and a renewer of leases. The base makes each at its
-first use and closes them in order. A subclass says which parts they are. client/engine.py describes the methods.
+An engine has three parts: a dispatcher for calls, the watches, and a lease renewer. The base class creates each part at
+its first use and closes them in order; a subclass supplies the parts. client/engine.py documents the methods.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ D = TypeVar("D", bound=AsyncDispatcher)
 
 
 class AsyncClosingRenewer(Renewer, Protocol):
-    """A renewer, as its engine knows it."""
+    """A lease renewer, with the method by which its engine closes it."""
 
     async def close(self) -> None:
         """Report all leases as lost, and revoke those that are not shared."""
@@ -54,7 +54,10 @@ class AsyncBaseEngine(ABC, Generic[D]):
     def _new_renewer(self, dispatcher: D) -> AsyncClosingRenewer: ...
 
     def _bound(self) -> D:
-        """The dispatcher. Raises ClientClosed, and InvalidRequest in another event loop than its own."""
+        """Return the dispatcher, and create it at the first use.
+
+        Raises ClientClosed, or InvalidRequest if the dispatcher belongs to another event loop.
+        """
         if self._closed:
             raise ClientClosed()
         if self._dispatcher is None:
@@ -111,13 +114,15 @@ class AsyncBaseEngine(ABC, Generic[D]):
 
     async def close(self, idle_leases: Sequence[int]) -> None:
         if self._dispatcher is not None and is_over(self._dispatcher.home):
-            # The event loop is closed, or belongs to the parent process. The sockets close with what is dropped here.
+            # The event loop is closed or belongs to the parent process, so nothing can run in it. The sockets close
+            # when these objects are garbage collected.
             self._dispatcher = self._renewer = self._watches = None
             self._session_dispatchers = []
         elif not self._closed:
             self.check_loop()
         self._closed = True
-        if self._renewer is not None:  # first, because it may revoke its leases through the dispatcher
+        # The renewer closes first, because it revokes its leases through the dispatcher.
+        if self._renewer is not None:
             for lease_id in idle_leases:
                 self._renewer.drop(lease_id)
             await self._renewer.close()

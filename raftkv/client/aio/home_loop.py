@@ -1,6 +1,6 @@
-"""The event loop that an asyncio client belongs to.
+"""Checks that an asyncio client is used only in the event loop that it belongs to, its `home`.
 
-In any other, its answers would not arrive, and its sockets would be used by two loops at once.
+In any other loop its answers would not arrive, and two loops would use its sockets at once.
 """
 
 import asyncio
@@ -11,10 +11,10 @@ from typing import Final
 from raftkv.errors import InvalidRequest
 
 running_loop: Final = _get_running_loop
-"""Returns None without a loop, where asyncio.get_running_loop raises."""
+"""Like asyncio.get_running_loop, but returns None instead of raising if no loop runs."""
 
 PARENTS: Final = object()
-"""Stands for the event loop in a forked child: it belongs to the parent, also if the child runs it."""
+"""Replaces `home` in a forked child. The event loop belongs to the parent, even if the child runs its copy."""
 
 
 def require_loop() -> asyncio.AbstractEventLoop:
@@ -42,14 +42,14 @@ def check_loop(home: object, what: str = "this client") -> None:
 
 
 def is_over(home: object) -> bool:
-    """Whether the event loop is closed, or belongs to the parent process: nothing can be closed in it any more."""
+    """Whether the event loop is closed or belongs to the parent process, so that no cleanup can run in it."""
     return not isinstance(home, asyncio.AbstractEventLoop) or home.is_closed() or running_loop() is None
 
 
 def let_go(transport: asyncio.BaseTransport | None) -> None:
-    """In a forked child: point the descriptor of a transport to nothing.
+    """In a forked child: redirect the transport's file descriptor to /dev/null.
 
-    The copy of the parent's event loop may still read, write or close the transport. That must not reach the parent's
+    The child's copy of the event loop may still read, write or close the transport. That must not affect the parent's
     socket.
     """
     sock = None if transport is None else transport.get_extra_info("socket")
@@ -60,4 +60,4 @@ def let_go(transport: asyncio.BaseTransport | None) -> None:
         os.dup2(nothing, sock.fileno(), inheritable=False)
         os.close(nothing)
     except OSError:
-        pass  # no descriptor is free. Other objects still have to learn of the fork
+        pass  # no descriptor is free; do not raise, because other objects still have to be notified of the fork

@@ -13,7 +13,7 @@ class AsyncLaneLock:
         self._lock = asyncio.Lock()
 
     async def run(self, call: Callable[[], Awaitable[T]], timeout_s: float) -> T | None:
-        """The result of `call`, which runs under the lock. None if the lock was not free within the timeout."""
+        """Run `call` under the lock and return its result. Returns None if the lock was not acquired in time."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._lock.acquire()

@@ -1,7 +1,7 @@
-"""What an asyncio client adds to the thread that renews its leases (threads/lease_keepalive.py).
+"""Adapts the thread that renews leases (threads/lease_keepalive.py) to the asyncio client.
 
-The thread goes on while the event loop is blocked, and pauses while the loop is stopped. Kept leases tell their holders
-about it by `Event`s, which that thread sets.
+The thread keeps renewing while the event loop is blocked, and pauses while the loop is stopped. It sets `Event`s to
+tell the holder of a lease that the lease is at risk or lost.
 """
 
 import asyncio
@@ -24,22 +24,23 @@ if TYPE_CHECKING:
     from raftkv.client.threads.dispatcher import Dispatcher
 
 ANY_FAILURE: Final = (Exception, asyncio.CancelledError)
-"""What may end a call. KeyboardInterrupt is not among them: it ends the event loop."""
+"""The exceptions that can end a call. KeyboardInterrupt is not among them, because it ends the event loop."""
 JOIN_POLL_S: Final = 0.001
 
 clock: Final = lease_clock
 
 
 class Event(asyncio.Event):
-    """Reports on something that belongs to one process. It counts as set in forked children, which do not own that.
+    """An event about something that one process owns, such as the loss of a lease.
 
-    Any thread may set, clear and read it. The state of the base class only wakes the tasks that wait.
+    It counts as set in a forked child, which is not the owner. Any thread may set, clear and read it. The flag of the
+    base class is used only to wake the waiting tasks.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.is_due: Callable[[float], bool] | None = None
-        """Whether it counts as set at this time. While the process could not run, nobody could set it."""
+        """Whether the event counts as set at a given time, since no thread can set it while the process is stalled."""
         self.was_seen_set = False
         """Whether `is_set` or `wait` has returned True."""
         self._is_set = False
@@ -47,19 +48,19 @@ class Event(asyncio.Event):
         self.adopt()
 
     def adopt(self) -> None:
-        """From now on it belongs to this process and event loop."""
+        """Make this process and the running event loop the owner."""
         self._generation = fork.generation
         self._home = running_loop()
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is a forked child of the process that it belongs to."""
+        """Whether this process is a forked child of the owner."""
         return fork.generation != self._generation
 
     def check_owner(self, what: str) -> None:
         """Raise NotHeld in a forked child, and InvalidRequest in another event loop.
 
-        `what` names what it reports on.
+        `what` names the owned object in the error message.
         """
         if self.is_inherited:
             raise fork.inherited_error(what)
@@ -75,7 +76,8 @@ class Event(asyncio.Event):
         return self.is_inherited or self._is_set or (self.is_due is not None and self.is_due(clock()))
 
     def set(self) -> None:
-        self._is_set = True  # first: a task that begins to wait sets the loop, and then reads this
+        # Set the flag before reading the loop. A waiter does the reverse, so no wake-up is lost.
+        self._is_set = True
         loop = self._waiting_loop
         if loop is None or self.is_inherited:
             return
@@ -94,7 +96,7 @@ class Event(asyncio.Event):
         return True
 
     async def wait_unseen(self) -> None:
-        """As `wait`, for the client's own tasks: it leaves `was_seen_set` alone."""
+        """Like `wait`, but do not change `was_seen_set`. For the client's own tasks."""
         self._waiting_loop = running_loop()  # None in a forked child
         if not self._counts_as_set():
             await super().wait()
@@ -108,7 +110,7 @@ class Event(asyncio.Event):
 
 
 class LoopOwner(Owner):
-    """An engine that belongs to the running event loop."""
+    """The owner of a renewer for asyncio: an engine that belongs to the running event loop."""
 
     def __init__(self, engine: object) -> None:
         super().__init__(engine)
@@ -121,7 +123,7 @@ class LoopOwner(Owner):
         return self._loop.is_closed() or super().is_gone
 
     def is_paused(self, on_resumed: Callable[[], None]) -> bool:
-        """A loop that is blocked still counts as running. One that is stopped may have been abandoned."""
+        """Whether the event loop is stopped, and so may have been abandoned. A blocked loop counts as running."""
 
         def on_running() -> None:
             self._ran_at, self._is_probing = monotonic(), False
@@ -129,7 +131,8 @@ class LoopOwner(Owner):
 
         if self._loop.is_running():
             return False
-        # A program may run its loop for a moment at a time, by `run_until_complete`. Only a callback notices that.
+        # A program may run its loop only for moments, with `run_until_complete`. Polling `is_running` would miss those
+        # moments, but a scheduled callback does not.
         if not self._is_probing:
             self._is_probing = True
             with suppress(RuntimeError):  # the event loop is closed
@@ -138,7 +141,7 @@ class LoopOwner(Owner):
 
 
 class AsyncLeaseRenewer:
-    """A LeaseRenewer that closes without blocking the event loop. `dispatcher` is that of the client's calls."""
+    """A LeaseRenewer that closes without blocking the event loop. It revokes through the client's own `dispatcher`."""
 
     def __init__(
         self,
@@ -155,13 +158,13 @@ class AsyncLeaseRenewer:
     async def close(self) -> None:
         """Stop renewing all leases.
 
-        Those whose blocks are still active are reported lost, and revoked unless they are shared.
+        Leases that are still in use are reported as lost, and are revoked unless they are shared.
         """
         submit, held = self._dispatcher.submit, self._renewer.stop()
         self._renewer.disconnect()
         revoking = [submit(requests.lease_revoke(lease), WRITE_WITHOUT_SESSION, REVOKE_S) for lease in held]
         await asyncio.gather(*revoking, return_exceptions=True)
-        # A thread that is connecting ends only with its timeout, and holds nothing.
+        # Limit the wait: a thread that is connecting ends only at its timeout, and it holds nothing.
         ends_at = monotonic() + REVOKE_S
         while self._renewer.thread.is_alive() and monotonic() < ends_at:
             await asyncio.sleep(JOIN_POLL_S)

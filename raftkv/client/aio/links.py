@@ -1,8 +1,8 @@
-"""The connections to one address on asyncio: opened when needed, checked after a long idle time, replaced after a
-lifetime.
+"""A link manages the asyncio connections to one address.
 
-At most one connection takes calls; older ones are drained. Calls that arrive while there is none wait in `queue`, and
-go to the dispatcher with the result of connecting. Names are resolved at every connect.
+It opens a connection when a call needs one, checks it after a long idle time, and replaces it at the end of its
+lifetime. At most one connection accepts calls; older ones are drained. While there is none, calls wait in `queue`, and
+return to the dispatcher once connecting has succeeded or failed. Host names are resolved at every connect.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from raftkv.wire.commands import Answer
 
 
 class LinkOwner(Protocol):
-    """What a Link asks and reports to. AsyncNativeDispatcher describes the methods."""
+    """What a Link needs from its dispatcher. AsyncNativeDispatcher documents the methods."""
 
     def new_wire(self) -> ClientProtocol: ...
 
@@ -47,7 +47,7 @@ class Link:
     def __init__(self, address: str, dispatcher: LinkOwner, options: Options) -> None:
         self.address = address
         self.connection: Connection | None = None
-        """The connection that takes calls, now or soon."""
+        """The connection that accepts calls, or soon will."""
         self.draining: set[Connection] = set()
         self.queue: list[AsyncCall] = []
         self.on_answers = partial(dispatcher.on_link_answers, self)  # a method would add a Python call to each put
@@ -60,7 +60,7 @@ class Link:
 
     @property
     def member_id(self) -> NodeId:
-        """The member at this address, NO_NODE while there is no connection."""
+        """The id of the member at this address, or NO_NODE while there is no connection."""
         connection = self.connection
         if connection is None or connection.wire.handshake is None:
             return NO_NODE
@@ -77,7 +77,7 @@ class Link:
                 connection.ping()
 
     def submit(self, call: AsyncCall, now: float) -> None:
-        """Send the call, or keep it until there is a connection."""
+        """Send the call, or queue it until a connection is usable."""
         connection = self.connection
         if connection is not None and connection.usable:
             if connection.waiters or now <= connection.received_at + self._options.idle_s:
@@ -90,7 +90,7 @@ class Link:
         self._connect_if_needed()
 
     def retire(self, connection: Connection | None = None) -> None:
-        """Close the connection after its last answer. The next call opens a new one."""
+        """Close a connection (by default the current one) after its last answer. The next call opens a new one."""
         if connection is None or connection is self.connection:
             connection, self.connection = self.connection, None
         if connection is not None and not connection.closed.done():
@@ -106,7 +106,7 @@ class Link:
             connection.close()
         return [connection.closed for connection in connections]
 
-    # What its connections report.
+    # Callbacks of the connections.
 
     def on_writable(self, connection: Connection) -> None:
         if connection is not self.connection or not connection.usable:
@@ -154,5 +154,6 @@ class Link:
         return calls
 
     def _give_up(self, connection: Connection) -> None:
+        """Close a suspect connection if the member has not answered the ping."""
         if not connection.usable:
             connection.close()

@@ -1,4 +1,4 @@
-"""A timeout for answers of others that does not count the time in which this process was stalled."""
+"""A timeout for waiting on a peer, which does not count the time for which this process was stalled."""
 
 import asyncio
 from types import TracebackType
@@ -6,7 +6,7 @@ from typing import Final, Self
 
 STEPS: Final = 4
 STANDSTILL_S: Final = 0.05
-"""A timer that fires later than this, and later than one step, was delayed by its own event loop."""
+"""A timer that is late by more than this, and by more than one step, was delayed by a stall of its own event loop."""
 
 
 class StallTolerantTimeout:
@@ -38,7 +38,7 @@ class StallTolerantTimeout:
         await self._timeout.__aexit__(kind, error, trace)
 
     def restart(self, seconds: float) -> None:
-        """Replace the remaining time."""
+        """Start the timeout again, with this duration."""
         self._stop()
         self._steps_left, self._step_s = STEPS, seconds / STEPS
         self._begin_step()

@@ -1,10 +1,10 @@
 """Watches of the asyncio client.
 
-All watches of a client share one connection, which moves to another member when its member fails.
+All watches of a client share one connection. When its member fails, they continue on another member. A silent member is
+pinged, and counts as failed if it does not answer.
 
-When a consumer is slow and its queue is full, its watch is cancelled at the member, and created again when the queue is
-empty. So it needs little memory, and other watches do not wait for it. A silent member is pinged, and left when it does
-not answer.
+When a slow consumer's queue is full, its watch is cancelled at the member, and created again once the queue is empty.
+This bounds the memory, and keeps a slow consumer from delaying the other watches.
 """
 
 import asyncio
@@ -44,9 +44,22 @@ RESTART_S: Final = 0.1
 
 
 class AsyncWatch:
-    """A watch: `async with kv.watch("k") as watch: async for event in watch:`. For one consumer.
+    """A stream of the changes to a key or a range of keys, as returned by `kv.watch`.
 
-    It ends when its consumer has dropped it, for example by `break` in `async for event in kv.watch("k"):`.
+    Iterating over the watch yields each `Event` once, in order. When a member fails, the watch continues on another one
+    without a gap. Iteration raises the same errors as `poll`. A watch is for a single consumer.
+
+    The watch starts when its `async with` block is entered, or else when it is first read. It ends when the block is
+    left, when it is closed, or when the program drops it, for example by a `break` out of
+    `async for event in kv.watch("k")`.
+
+    Examples:
+        >>> async with kv.watch("config") as watch:
+        ...     _ = await kv.put("config", "v2")
+        ...     async for event in watch:
+        ...         print(event.type, event.text)
+        ...         break
+        put v2
     """
 
     __reduce__ = refuse_pickle
@@ -64,7 +77,11 @@ class AsyncWatch:
 
     @property
     def next_revision(self) -> Revision:
-        """Everything before it has been received. A watch that starts there gets the rest."""
+        """The first revision that the watch has not received from the cluster yet.
+
+        A new watch with this `start_revision` gets all later events. Events that were received but not read yet have
+        lower revisions. Without a `start_revision`, the value is 0 until the watch has started.
+        """
         return self._feed.state.next_revision
 
     async def __aenter__(self) -> "AsyncWatch":
@@ -83,13 +100,15 @@ class AsyncWatch:
         if feed is None or feed.began is None or feed.closed or self._owner.home is PARENTS:
             return
         loop: Any = self._owner.home
-        with suppress(RuntimeError):  # it is closed
-            loop.call_soon_threadsafe(self._owner.remove, feed)  # any thread can collect garbage
+        with suppress(RuntimeError):  # the event loop is closed
+            loop.call_soon_threadsafe(self._owner.remove, feed)  # the garbage collector can run in any thread
 
     async def started(self) -> None:
-        """Wait until a member serves the watch: all later changes will be received.
+        """Start the watch, and wait until a member serves it. All later changes will be received.
 
-        Raises RaftKVError when no member does within the timeout.
+        Raises:
+            ClientClosed: The watch or the client was closed.
+            RaftKVError: No member served the watch within the `timeout` of `kv.watch`, or the cluster refused it.
         """
         check_loop(self._owner.home, "this watch")
         feed = self._feed
@@ -101,7 +120,7 @@ class AsyncWatch:
         if feed.state.began:
             return
         try:
-            # Not wait_for: before Python 3.12 it loses a cancellation that comes in the same loop turn as the result.
+            # Not asyncio.wait_for: before Python 3.12 it loses a cancellation that arrives together with the result.
             async with self._owner.time_limit(self._timeout_s):
                 await shielded(feed.began)
         except TimeoutError:
@@ -120,9 +139,24 @@ class AsyncWatch:
         return self._events.popleft()
 
     async def poll(self, timeout: float) -> Event | None:
-        """The next event; None if there is none within `timeout` seconds, or the watch was closed.
+        """Wait a limited time for the next event. The watch stays open if none arrives.
 
-        The watch goes on.
+        Args:
+            timeout: The longest time to wait, in seconds.
+
+        Returns:
+            The next event, or None if none arrived in time or the watch was closed.
+
+        Raises:
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            ClientClosed: The client was closed.
+            RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
+                or the `reconnect_timeout` (later) of `kv.watch`.
+
+        Examples:
+            >>> async with kv.watch("config") as watch:
+            ...     print(await watch.poll(0.1))
+            None
         """
         check_number(timeout)
         with suppress(TimeoutError):
@@ -131,12 +165,29 @@ class AsyncWatch:
         return None
 
     async def batches(self) -> AsyncIterator[WatchBatch]:
-        """The events in batches: each holds all events of one revision."""
+        """Iterate over whole revisions instead of single events, until the watch is closed.
+
+        Yields:
+            A batch with all events of one revision. With `progress=True`, a batch without events reports that
+            everything up to its revision has been received.
+
+        Raises:
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            ClientClosed: The client was closed.
+            RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
+                or the `reconnect_timeout` (later) of `kv.watch`.
+        """
         while (batch := await self._next_batch()) is not None:
             yield batch
 
     async def close(self) -> None:
-        """End the watch and its iteration. A second call does nothing."""
+        """End the watch. Its iteration stops after the events that were already received.
+
+        A second call does nothing.
+
+        Raises:
+            InvalidRequest: The watch belongs to another event loop.
+        """
         if not self._feed.closed and not is_over(self._owner.home):
             check_loop(self._owner.home, "this watch")
             self._feed.closed = True
@@ -162,9 +213,9 @@ class AsyncWatch:
 
 
 class Feed:
-    """What a watch has received and its consumer has not read yet.
+    """The queue of batches that a watch has received and its consumer has not read yet.
 
-    AsyncWatches fills it, and does not know the AsyncWatch.
+    AsyncWatches fills it without a reference to the AsyncWatch, so that a dropped watch can be garbage collected.
     """
 
     def __init__(self, state: WatchState, reconnect_timeout_s: float) -> None:
@@ -175,7 +226,7 @@ class Feed:
         self.error: RaftKVError | None = None
         self.closed = False
         self.wake: asyncio.Future[None] | None = None
-        """What the consumer waits for."""
+        """The future on which the consumer waits for the next batch."""
         self.began: asyncio.Future[None] | None = None
         # Used by AsyncWatches.
         self.request_id = 0
@@ -183,15 +234,15 @@ class Feed:
         self.suspended = False
 
     def command(self) -> Command:
-        """The request for the next member."""
+        """Return the request that starts or continues this watch on a member."""
         return self.state.command()
 
     def is_lost_too_long(self, now: float) -> bool:
-        """Whether its reconnect timeout has passed. That does not limit its start, which has a timeout of its own."""
+        """Whether the reconnect timeout has passed. It does not apply to the start, which has its own timeout."""
         return self.state.began and self.lost_at is not None and now - self.lost_at > self.reconnect_timeout_s
 
     def receive(self, answer: Answer) -> None:
-        """Raises the error that ends the watch, or that makes it continue on another member."""
+        """Queue the events of an answer. Raises an error that either ends the watch or moves it to another member."""
         batches = self.state.receive(answer)
         if self.state.began and self.began is not None and not self.began.done():
             self.began.set_result(None)
@@ -203,7 +254,7 @@ class Feed:
             self.wake_up()
 
     def take(self) -> WatchBatch:
-        """The next batch, for the consumer."""
+        """Remove and return the next batch, for the consumer."""
         batch = self.batches.popleft()
         self._queued_events -= len(batch.events)
         self._queued_bytes -= _bytes_of(batch)
@@ -231,7 +282,7 @@ def _bytes_of(batch: WatchBatch) -> int:
 
 
 class _WatchConnection(MemberConnection):
-    """The connection of the watches to one member."""
+    """The connection to one member that all watches of a client share."""
 
     def __init__(self, owner: "AsyncWatches", options: Options) -> None:
         super().__init__(options.new_wire(None), options)
@@ -255,10 +306,10 @@ class _WatchConnection(MemberConnection):
 
 
 class Watches(ABC):
-    """What serves all watches of one client."""
+    """The base of the classes that serve all watches of one client. Each engine has a subclass."""
 
     home: object
-    """Their event loop (home_loop.py)."""
+    """The event loop that the watches belong to (home_loop.py)."""
     _last_error: RaftKVError | None = None
     _closed = False
 
@@ -279,11 +330,11 @@ class Watches(ABC):
         """End all watches."""
 
     def time_limit(self, seconds: float) -> asyncio.Timeout:
-        """For a consumer that waits."""
+        """Return the timeout for a waiting consumer. The cluster in memory overrides this to use virtual time."""
         return asyncio.timeout(seconds)
 
     def start_error(self, timeout_s: float) -> RaftKVError:
-        """The error of a watch that no member served in time."""
+        """Return the error for a watch that no member served in time."""
         error = self._last_error or no_answer_error(False)
         return type(error)(
             f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
@@ -291,7 +342,7 @@ class Watches(ABC):
 
 
 class AsyncWatches(Watches):
-    """The watches on a raftkv cluster. A task keeps a connection open while there are any."""
+    """The watches on a raftkv cluster. A task keeps a connection open for as long as there is a watch."""
 
     def __init__(self, cluster_view: ClusterView, options: Options) -> None:
         self._cluster_view = cluster_view
@@ -304,7 +355,7 @@ class AsyncWatches(Watches):
         after_fork.add(self)
 
     def on_forked(self) -> None:
-        """In a child of os.fork: the event loop and the socket belong to the parent."""
+        """In a forked child: stop using the event loop and the socket, which belong to the parent."""
         self.home = PARENTS
         self._closed = True
         self._watches.clear()
@@ -350,6 +401,7 @@ class AsyncWatches(Watches):
     # The connection.
 
     async def _run(self) -> None:
+        """Connect to one member after another and serve the watches there, until no watch is left."""
         selector = MemberSelector(self._cluster_view, draw)
         while self._watches:
             address, pause_s = selector.choose(self._loop.time())
@@ -374,7 +426,7 @@ class AsyncWatches(Watches):
                 connection.close(ClientClosed())
                 for watch in self._watches:
                     watch.request_id = 0
-            if not isinstance(ended, ClientClosed):  # closed by this client
+            if not isinstance(ended, ClientClosed):  # ClientClosed means that this client closed the connection
                 debug("%s: connection lost with %d watches on it: %s", address, len(self._watches), ended)
                 self._on_failed(selector, address, ended)
 
@@ -388,9 +440,8 @@ class AsyncWatches(Watches):
             if any(watch.lost_at is None for watch in self._watches):
                 selector.on_served()
             if now - waited_since > 2 * every_s:
-                connection.received_at = max(
-                    connection.received_at, waited_since
-                )  # this process was stalled: the member gets its time to answer
+                # This process was stalled. The member still gets its time to answer.
+                connection.received_at = max(connection.received_at, waited_since)
                 connection.ping()
             elif now - connection.received_at > SILENCE_ATTEMPTS * every_s:
                 connection.close(no_answer_error(False))
@@ -413,8 +464,8 @@ class AsyncWatches(Watches):
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "raftkv client: the watches failed", "exception": error})
         elif task.cancelled() and not self._closed:
-            # Not by this client. Most likely asyncio.run ends, which cancels each task once, so a new one would be left
-            # over.
+            # This client did not cancel the task. Most likely asyncio.run is ending. It cancels each task only once, so
+            # a task that was started right now would be left pending.
             self._loop.call_later(RESTART_S, self._restart)
         else:
             self._restart()  # a watch may have been added while the task was ending
@@ -443,7 +494,7 @@ class AsyncWatches(Watches):
         watch.fail(error)
 
     def on_answer(self, connection: _WatchConnection, watch: Feed, answer: Answer) -> None:
-        """An answer for one watch."""
+        """Pass an answer to its watch, and suspend the watch if its queue is full."""
         try:
             watch.receive(answer)
         except RaftKVError as error:

@@ -1,4 +1,4 @@
-"""The calls of the asyncio engine for etcd, by grpc.aio: see dispatcher.py."""
+"""The dispatcher of the asyncio engine for etcd, on grpc.aio. dispatcher.py has the logic."""
 
 import asyncio
 from typing import Any, AsyncGenerator
@@ -14,7 +14,7 @@ from raftkv.wire.commands import Answer, Command
 
 
 class AsyncEtcdDispatcher(BaseEtcdDispatcher):
-    """All calls of one asyncio client, in one event loop."""
+    """Runs all calls of one asyncio client, in one event loop."""
 
     def __init__(self, target: EtcdTarget, options_: Options) -> None:
         self.loop = asyncio.get_running_loop()
@@ -23,7 +23,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         super().__init__(target, options_, grpc.aio, self.loop.time, asyncio.Lock)
 
     def on_forked(self) -> None:
-        """The event loop belongs to the parent, too."""
+        """In a forked child: refuse all calls, because the event loop also belongs to the parent."""
         self.home = PARENTS
         self._closed = True
 
@@ -40,7 +40,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         return task
 
     async def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
-        """Like submit, but only to this address."""
+        """Like `submit`, but send the call only to this address."""
         return await self._ask(address, command, timeout_s)
 
     async def close(self) -> None:
@@ -55,7 +55,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
             await asyncio.wait(self._tasks, timeout=CLOSE_S_MAX)
 
     def open_stream(self, address: str, requests: list[Any], timeout_s: float | None = None) -> Any:
-        """A stream of watches that sends these requests, and stays open until it fails or its reader cancels it."""
+        """Open a Watch stream and send these requests. It stays open until it fails or its reader cancels it."""
         has_ended = asyncio.Event()
 
         async def kept_open() -> AsyncGenerator[Any, None]:
@@ -64,7 +64,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
             await has_ended.wait()
 
         stream = self.stream(address, kept_open(), timeout_s)
-        # gRPC reads the requests in a task, which it leaves waiting if the member ends the stream.
+        # gRPC reads the requests in a task, which would wait forever if the member ends the stream.
         stream.add_done_callback(lambda _: has_ended.set())
         return stream
 

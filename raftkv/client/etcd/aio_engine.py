@@ -1,4 +1,4 @@
-"""The engine of an asyncio client on an etcd cluster: `raftkv.connect("etcd://...")` has one."""
+"""The engine of an asyncio client on an etcd cluster, as created by `raftkv.connect("etcd://...")`."""
 
 from functools import partial
 
@@ -12,14 +12,14 @@ from raftkv.client.options import Options
 
 
 class AsyncEtcdEngine(AsyncBaseEngine[AsyncEtcdDispatcher]):
-    """Calls and watches share one dispatcher, because gRPC multiplexes them."""
+    """An engine whose calls and watches share one dispatcher, because gRPC multiplexes them."""
 
     def __init__(self, target: EtcdTarget, options: Options) -> None:
         super().__init__(target.addresses, options)
         self._target = target
 
     async def hash(self, password: str) -> str:
-        """etcd hashes passwords itself."""
+        """Return the password unchanged: etcd hashes passwords itself."""
         return password
 
     def _new_dispatcher(self) -> AsyncEtcdDispatcher:

@@ -1,7 +1,7 @@
 """Watches of the asyncio client on etcd. Each is served by a task with its own stream.
 
-When a member fails, the watch continues on another one at the next revision. When its consumer is slow, the stream is
-not read, and gRPC holds etcd back.
+When a member fails, the watch continues on another one at the next revision. While a slow consumer's queue is full, the
+stream is not read, so gRPC's flow control slows etcd down.
 """
 
 import asyncio
@@ -79,6 +79,7 @@ class EtcdWatches(Watches):
         try:
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
                 async for response in stream:
+                    # Only the first response has a time limit. Later, the keys may simply not change.
                     timeout.reschedule(None)
                     watch.receive(watch_answer(response))
                     watch.lost_at = None

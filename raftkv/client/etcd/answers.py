@@ -1,4 +1,4 @@
-"""The message type that answers each procedure, and the responses of a watch as answers for the client's WatchState."""
+"""Parses etcd's responses, and translates between its Watch messages and the client's commands and answers."""
 
 from functools import cache
 from typing import Any
@@ -22,7 +22,7 @@ def parser(path: str) -> Any:
 
 
 def watch_request(command: Command, watch_id: int = 0) -> Any:
-    """The request for WATCH_CREATE."""
+    """Translate a WATCH_CREATE command to etcd's request."""
     _, key, range_end, start_revision, flags = command
     filters: list[Any] = [number for flag, number in ((NO_PUT, 0), (NO_DELETE, 1)) if flags & flag]
     create = rpc.WatchCreateRequest(
@@ -39,9 +39,10 @@ def watch_request(command: Command, watch_id: int = 0) -> Any:
 
 
 def watch_answer(response: Any) -> Answer:
-    """A response of the stream as an answer.
+    """Translate a response of a Watch stream to an answer.
 
-    Its revision is that of the last event: the header has the store's, which is ahead of a watch that catches up.
+    The answer has the revision of the last event. The header has the store's revision, which is too high for a watch
+    that is still catching up.
     """
     if response.canceled:
         if response.compact_revision:
@@ -57,9 +58,7 @@ def watch_answer(response: Any) -> Answer:
 
 
 def _reason(response: Any) -> str:
-    """The text of etcd's refusal without gRPC's prefix: "rpc error: code = PermissionDenied desc = etcdserver:
-    permission denied".
-    """
+    """Return why etcd cancelled a watch, without gRPC's prefix such as "rpc error: code = PermissionDenied desc = "."""
     text = str(response.cancel_reason)
     return text.partition(" desc = ")[2] or text
 

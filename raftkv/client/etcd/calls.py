@@ -1,8 +1,7 @@
-"""Each command as a program: reads, leases, members and users are here, writes of keys in writes.py.
+"""The program (rpcs.py) of each command. Reads, leases and members are here; see also writes.py and users.py.
 
-`program` is the entry point.
-
-Commands that etcd cannot execute are refused with the reason. docs/etcd-engine.md has the table.
+`program` is the entry point. A command that etcd cannot execute is refused with the reason; docs/etcd-engine.md lists
+those commands. In the programs, `again` means that an earlier attempt got no answer and may have been applied.
 """
 
 from time import monotonic
@@ -58,7 +57,7 @@ NO_POOLS: Final = (
 
 
 def program(sessions: EtcdSessions | None, command: Command, address: str, draw: Callable[[], float]) -> Program:
-    """The program of a command. `address` is for commands to one particular member. Raises Unsupported."""
+    """Return the program of a command. `address` is for commands to one particular member. Raises Unsupported."""
     if is_write_of_keys(command):
         return write(sessions, command, draw)
     kind = command[0]
@@ -107,6 +106,7 @@ def _compact(command: Command) -> Program:
         except Compacted:
             if not again:
                 raise
+            # The unanswered attempt has probably done the compaction. This read only fetches the current revision.
             response = yield read(rpc.RangeRequest(key=b"\0", limit=1))
             return [OK, response.header.revision]
 
@@ -115,8 +115,9 @@ def _compact(command: Command) -> Program:
 
 
 def _lease_grant(command: Command) -> Program:
-    """The id is drawn here, so that a second attempt finds the lease of the first one. etcd's TTL is
-    in whole seconds.
+    """Grant a lease. The TTL is rounded up, because etcd counts whole seconds.
+
+    The client chooses the id, so that a retry finds the lease that the first attempt has granted.
     """
     _, _, wanted, ttl_ms = command
     lease_id = wanted or draw_lease_id()
@@ -130,16 +131,17 @@ def _lease_grant(command: Command) -> Program:
             again = True
         except LeaseExists as error:
             if not again or wanted:
-                error.may_have_happened = again  # by the first attempt, or by another client
+                error.may_have_happened = again  # the first attempt or another client may have granted it
                 raise
             found = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=lease_id), safe=True)
             return [OK, found.header.revision, lease_id, found.grantedTTL * 1000]
 
 
 def _lease_revoke(command: Command) -> Program:
-    """etcd does not say how many keys it deleted.
+    """Revoke a lease.
 
-    The keys attached to the lease just before are counted, if the user may read them.
+    etcd does not report how many keys it deleted. So the lease's keys are counted just before, if the user may read
+    them.
     """
     lease_id = command[2]
     try:
@@ -191,7 +193,7 @@ def _member_list() -> Steps:
 
 
 def _named(members: list[Any], name: str) -> Any:
-    """Raises MemberNotFound."""
+    """Return the member with this name. Raises MemberNotFound."""
     for member in members:
         if member.name == name:
             return member
@@ -236,7 +238,7 @@ def _change_members(command: Command) -> Program:
 
 
 def _move_leader(command: Command) -> Program:
-    """Only the leader accepts it, so the request goes to the client URL that the leader advertises."""
+    """Transfer leadership. Only the leader accepts the request, so it is sent to the leader's client URL."""
     members = yield from _member_list()
     status = yield Rpc(rpcs.STATUS, rpc.StatusRequest(), safe=True, leaderless=True)
     leader = next((member for member in members if status.leader == member.ID), None)

@@ -32,7 +32,7 @@ def options(tls: Tls | None) -> list[tuple[str, Any]]:
 
 
 def credentials(tls: Tls) -> Any:
-    """Raises ConfigError that names the file which cannot be used."""
+    """Load the TLS files. Raises ConfigError with the name of a file that cannot be read."""
     ca_file = tls.ca_file or _system_cas()
     try:
         roots, key, certificate = (Path(p).read_bytes() if p else None for p in (ca_file, tls.key_file, tls.cert_file))
@@ -42,14 +42,14 @@ def credentials(tls: Tls) -> Any:
 
 
 def _system_cas() -> str | None:
-    """The CAs that Python trusts. Without any, gRPC uses a list of its own."""
+    """Return the file of the CAs that Python trusts. If there is none, gRPC uses its built-in list."""
     import ssl
 
     return ssl.get_default_verify_paths().cafile
 
 
 def metadata(rpc: Rpc, token: str) -> list[tuple[str, str]]:
-    """`hasleader`: a member without a leader refuses at once instead of waiting for one."""
+    """Return the metadata of a call. With `hasleader`, a member without a leader refuses at once instead of waiting."""
     pairs = [] if rpc.leaderless else [("hasleader", "true")]
     return [*pairs, ("token", token)] if token else pairs
 

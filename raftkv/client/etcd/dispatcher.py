@@ -1,8 +1,7 @@
-"""Carries out the calls of a client on an etcd cluster: retry.py decides, gRPC sends.
+"""Runs the calls of a client on an etcd cluster. retry.py decides what to try next, and gRPC sends it.
 
-It is written once, as coroutines, which aio_dispatcher.py awaits.
-For threads_dispatcher.py they never suspend, because each of
-its waits blocks.
+The logic is written once, as coroutines. aio_dispatcher.py awaits them. In threads_dispatcher.py they never suspend,
+because every wait blocks the thread instead.
 """
 
 from abc import ABC, abstractmethod
@@ -40,11 +39,13 @@ from raftkv.wire.etcd import rpc_pb2
 from raftkv.wire.protocol import DEFRAGMENT, WAIT
 
 CLOSE_S_MAX: Final = 1.0
-LATE_S: Final = 0.01  # gRPC has its own clock: a stream that ended before its deadline would count as a failure
+# Added to the timeout of a wait's stream. gRPC has its own clock, and a stream that ended just before the wait's
+# deadline would count as a failure.
+LATE_S: Final = 0.01
 
 
 class BaseEtcdDispatcher(ABC):
-    """All calls of one client. `api` is the module grpc or grpc.aio, and `new_lock` makes a lock of its kind."""
+    """Runs all calls of one client. `api` is the module grpc or grpc.aio, and `new_lock` creates a matching lock."""
 
     def __init__(
         self, target: EtcdTarget, options_: Options, api: Any, now: Callable[[], float], new_lock: Callable[[], Any]
@@ -53,7 +54,7 @@ class BaseEtcdDispatcher(ABC):
         self.timeout_s = options_.timeout_s
         self.rotation = EndpointRotation(target.addresses, options_.login)
         self.cluster_view = ClusterView(target.addresses)
-        """Records that etcd has answered. An engine replaces it by its own."""
+        """Used only to record that etcd has answered. An engine may replace it with its own view."""
         self._api = api
         self._now = now
         self._new_lock = new_lock
@@ -64,9 +65,10 @@ class BaseEtcdDispatcher(ABC):
         self._channels: dict[str, Any] = {}
         self._closed = False
         self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
-        """Calls of one client that change the same counter wait for each other.
+        """A lock for each key that is being incremented or appended to.
 
-        Otherwise all but one would have to start again.
+        Such calls of one client take turns. If they ran concurrently, all but one would conflict and have to start
+        again.
         """
         after_fork.add(self)
 
@@ -76,13 +78,13 @@ class BaseEtcdDispatcher(ABC):
 
     @abstractmethod
     async def _send(self, step: Send) -> Any:
-        """The response. Raises grpc.RpcError, and ClientClosed."""
+        """Send one RPC and return its response. Raises grpc.RpcError and ClientClosed."""
 
     @abstractmethod
     def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
-        """The responses of a stream of watches, which ends when this is closed.
+        """Yield the responses of a Watch stream. Closing the generator ends the stream.
 
-        Raises grpc.RpcError, and ClientClosed.
+        Raises grpc.RpcError and ClientClosed.
         """
 
     @abstractmethod
@@ -90,7 +92,7 @@ class BaseEtcdDispatcher(ABC):
 
     @abstractmethod
     async def _acquire(self, lock: Any, timeout_s: float) -> bool:
-        """Whether the lock could be acquired in time."""
+        """Acquire the lock. Returns False if that was not possible in time."""
 
     def check_open(self, may_have_happened: bool = False) -> None:
         """Raises ClientClosed."""
@@ -98,7 +100,7 @@ class BaseEtcdDispatcher(ABC):
             raise ClientClosed(may_have_happened=may_have_happened)
 
     def channel(self, address: str) -> Any:
-        """The channel to this address."""
+        """Return the channel to this address, and open it at the first use."""
         if address not in self._channels:
             self._channels[address] = (
                 self._api.insecure_channel(address, options(self._tls))
@@ -108,13 +110,16 @@ class BaseEtcdDispatcher(ABC):
         return self._channels[address]
 
     def stream(self, address: str, requests: Any, timeout_s: float | None = None) -> Any:
-        """A stream of watches. Iterate over it, and cancel it at the end. Raises ClientClosed."""
+        """Open a Watch stream. The caller iterates over it, and cancels it at the end. Raises ClientClosed."""
         self.check_open()
         method = self.channel(address).stream_stream(rpcs.WATCH, serialize, rpc_pb2.WatchResponse.FromString)
         return method(requests, timeout=timeout_s, metadata=metadata(Rpc(rpcs.WATCH, None, True), self.rotation.bearer))
 
     async def run(self, program_: Program, timeout_s: float, *, patient: bool = False) -> Any:
-        """Run a program. Returns its result. Raises RaftKVError."""
+        """Run a program and return its result.
+
+        With `patient`, one attempt may use the whole timeout. Raises RaftKVError.
+        """
         attempt_s = timeout_s if patient else min(self.options.attempt_timeout_s, timeout_s / 3)
         now = self._now
         retry = EtcdRetry(program_, self.rotation, now(), timeout_s, attempt_s, draw)
@@ -147,7 +152,7 @@ class BaseEtcdDispatcher(ABC):
         return self.timeout_s if timeout_s is None else timeout_s
 
     def _start(self, step: Send) -> Any:
-        """What gRPC returns for the call."""
+        """Start the RPC, and return what gRPC returns: an awaitable, an iterator or the response."""
         rpc, channel = step.rpc, self.channel(step.address)
         method = (channel.stream_stream if rpc.streams else channel.unary_unary)(rpc.path, serialize, parser(rpc.path))
         request = iter(rpc.request) if rpc.streams else rpc.request
@@ -169,6 +174,7 @@ class BaseEtcdDispatcher(ABC):
             if not await self._acquire(self._opening, timeout_s):
                 raise no_session_error(timeout_s)
             try:
+                # Check again: another call may have opened the session while this one waited for the lock.
                 if sessions.is_due:
                     await self.run(open_session(sessions), self._left_s(deadline))
             finally:
@@ -197,6 +203,7 @@ class BaseEtcdDispatcher(ABC):
     # Waits.
 
     async def _wait(self, wait: WaitEmulation, deadline: float) -> Answer:
+        """Read the keys, then watch them until the condition holds. Start again whenever the stream ends."""
         failures = 0
         while True:
             seen: Answer = await self.run(wait.read_keys(), self._left_s(deadline))
@@ -226,6 +233,7 @@ class BaseEtcdDispatcher(ABC):
                 raise DeadlineExceeded("the condition did not hold in time", may_have_happened=False)
 
     async def _after(self, wait: WaitEmulation, response: Any, deadline: float) -> Answer | None:
+        """Return the answer of the wait if an event of this response fulfils its condition, and otherwise None."""
         for event in response.events:
             revision = wait.on_event(event)
             if not revision:

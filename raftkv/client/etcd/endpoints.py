@@ -1,6 +1,6 @@
-"""The endpoint that all calls of one client use: the same member while it answers, then the next one.
+"""Chooses the endpoint for all calls of one client: the same member for as long as it answers, then the next one.
 
-Shared by all calls and threads.
+All calls and threads share the choice.
 """
 
 from typing import Final, Sequence
@@ -11,7 +11,7 @@ NO_LOGIN: Final = "-"
 
 
 class EndpointRotation:
-    """The endpoints, and the token of the login, which is valid for all of them."""
+    """The endpoints, and the auth token, which is valid at all of them."""
 
     __slots__ = ("_position", "addresses", "login", "token")
 
@@ -19,7 +19,7 @@ class EndpointRotation:
         self.addresses = tuple(addresses)
         self.login = login
         self.token = ""
-        """Empty: not logged in yet. NO_LOGIN: authentication is disabled."""
+        """The auth token. It is empty before the login, and NO_LOGIN if authentication is disabled."""
         self._position = 0
 
     @property
@@ -32,8 +32,9 @@ class EndpointRotation:
             self._position = (self._position + 1) % len(self.addresses)
 
     def pause_s(self, failures: int, drawn: float) -> float:
-        """The pause before the next attempt: none while there are endpoints that were not tried, then longer after each
-        round.
+        """Return the pause before the next attempt. `drawn` is a random number from 0 to 1, for jitter.
+
+        There is no pause until every endpoint has been tried. After that, the pause grows with each round.
         """
         rounds = failures // len(self.addresses)
         if not rounds:

@@ -1,14 +1,14 @@
-"""Idempotency keys make it safe to repeat a write on etcd, which has no client sessions of its own.
+"""Idempotency keys make it safe to retry a write on etcd, which has no client sessions of its own.
 
-A client has a lease, its session, and numbered keys attached to it. A write puts one of these keys in its own
-transaction, on the condition that the key's version is the one that the client knows. If an attempt gets no answer, the
-next one finds the version one higher exactly if the first was done. The key's create or mod revision tells when, and
-the answer is read from history. An attempt that arrives late finds a higher version, or no lease when the session has
-ended: it does nothing.
+A client's session is a lease with numbered keys attached. Each write also puts one of these keys, in the same
+transaction, on the condition that the key still has the version that the client knows. If an attempt gets no answer,
+the retry finds the version one higher exactly if that attempt was applied. The key's mod revision then tells when, and
+the answer is rebuilt from history. An attempt that arrives late does nothing, because it finds a higher version, or no
+lease if the session has ended.
 
 When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key
-before its next write, and never uses the key again. So an abandoned write is done before the client's later writes, or
-never, as in a session of raftkv.
+before the next write, and never uses that key again. So an abandoned write is applied before the client's later writes
+or never, as in a raftkv session.
 """
 
 import os
@@ -19,13 +19,13 @@ from raftkv.client.process.clock import MACHINE
 
 IDEMPOTENCY_PREFIX: Final = b"raftkv-sessions/"
 TTL_S: Final = 60
-RENEW_AFTER: Final = 0.5  # of the time to live
-_SIGN: Final = 0x7EA5  # the first bits of the ids of sessions
+RENEW_AFTER: Final = 0.5  # a session is renewed after this fraction of its TTL
+_SIGN: Final = 0x7EA5  # the high bits that mark a lease id as that of a session
 _SIGN_SHIFT: Final = 48
 
 
 class IdempotencyKey:
-    """A key for one write at a time, with the version that the client knows."""
+    """A key that one write at a time uses, with the version that the client knows."""
 
     __slots__ = ("key", "version")
 
@@ -52,18 +52,18 @@ class EtcdSession:
         self.renew_at = sent_at + ttl_s * RENEW_AFTER
 
     def take(self) -> IdempotencyKey:
-        """An idempotency key for one write."""
+        """Take an unused idempotency key for one write."""
         try:
             return self._free.pop()
         except IndexError:
             return IdempotencyKey(IDEMPOTENCY_PREFIX + b"%x/%d" % (self.lease_id, next(self._numbers)))
 
     def give_back(self, idempotency_key: IdempotencyKey) -> None:
-        """The outcome of its write is known."""
+        """Make a key available again. The outcome of its write is known."""
         self._free.append(idempotency_key)
 
     def doubt(self, idempotency_key: IdempotencyKey) -> None:
-        """Its write was abandoned, and may still be executed."""
+        """Record that the key's write was abandoned, and may still be applied."""
         self._doubtful[idempotency_key] = None
 
     def doubtful(self) -> list[IdempotencyKey]:
@@ -71,13 +71,13 @@ class EtcdSession:
         return list(self._doubtful)
 
     def settle(self, idempotency_keys: list[IdempotencyKey]) -> None:
-        """Their versions were raised."""
+        """Forget these keys of abandoned writes. Their versions have been raised."""
         for idempotency_key in idempotency_keys:
             self._doubtful.pop(idempotency_key, None)
 
 
 class EtcdSessions:
-    """The session of one client. The dispatcher lets one call at a time open it."""
+    """Holds the current session of one client. The dispatcher lets only one call at a time open it."""
 
     __slots__ = ("_clock", "_draw_id", "current")
 
@@ -88,13 +88,13 @@ class EtcdSessions:
 
     @property
     def is_due(self) -> bool:
-        """Whether it has to be opened or renewed before the next write."""
+        """Whether the session has to be opened or renewed before the next write."""
         session = self.current
         return session is None or session.gone or self._clock() >= session.renew_at
 
     @property
     def lease_id(self) -> int | None:
-        """The lease of an open session that has not expired."""
+        """The id of the session's lease, or None if no session is open or it has expired."""
         session = self.current
         return None if session is None or session.gone or self._clock() >= session.valid_until else session.lease_id
 
@@ -106,12 +106,12 @@ class EtcdSessions:
 
 
 def draw_lease_id() -> int:
-    """A random id, so that a second attempt finds the lease of the first one."""
+    """Return a random lease id. The client chooses ids, so that a retry finds the lease of the first attempt."""
     return 1 + int.from_bytes(os.urandom(8), "little") % (_SIGN << _SIGN_SHIFT)
 
 
 def draw_session_id() -> int:
-    """A random id that is recognised as that of a session."""
+    """Return a random lease id that `is_session` recognises."""
     return _SIGN << _SIGN_SHIFT | int.from_bytes(os.urandom(6), "little")
 
 

@@ -1,8 +1,8 @@
-"""One conditional transaction on etcd, repeated until its outcome is known, with the idempotency keys of
-idempotency.py.
+"""Runs one conditional transaction on etcd, and retries it until its outcome is known (see idempotency.py).
 
 The outer transaction compares the version of the idempotency key, the guards, and the key that must not have changed.
-The user's comparisons are in an inner transaction, so that one call tells whether the user's conditions or ours failed.
+The user's comparisons are in a nested transaction, so that one response tells whether the user's conditions failed or
+the client's. Throughout, `again` means that an earlier attempt got no answer and may have been applied.
 """
 
 from typing import Any, Final, NamedTuple, Sequence
@@ -35,13 +35,15 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
-PART = 64  # operations of an inner transaction count for the outer one, too
-OPERATIONS_MAX: Final = 128  # in a transaction: etcd's default
+# Operations per nested transaction. etcd counts the nested and the outer operations against the same limit.
+PART = 64
+OPERATIONS_MAX: Final = 128  # etcd's default limit for the operations of a transaction
+# The value of an idempotency key records which branch was applied, or that the write was abandoned.
 _THEN, _ELSE, _SETTLED = b"1", b"0", b""
 
 
 class Request(NamedTuple):
-    """The operations, and the conditions for them."""
+    """The operations of a transaction, and their conditions."""
 
     guards: Sequence[tuple[bytes, Revision]]
     compares: Sequence[Any]
@@ -60,19 +62,19 @@ class Applied(NamedTuple):
 
 
 class Changed(NamedTuple):
-    """Not applied: the key that must not have changed has this value now."""
+    """The transaction was not applied, because the key `unchanged` has changed. `kv` is its current state."""
 
     kv: KeyValueItems | None
 
 
 class SessionGone(Exception):
-    """The lease of the idempotency keys has ended; nothing was done."""
+    """The session's lease has ended. Nothing was applied."""
 
 
 def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
-    """Applied or Changed.
+    """Send the transaction until its outcome is known. Returns Applied or Changed.
 
-    Raises FencingTokenStale, SessionGone, SessionExpired; Uncertain only without an idempotency key.
+    Raises FencingTokenStale, SessionGone and SessionExpired. Raises Uncertain only if there is no idempotency key.
     """
     again = False
     while True:
@@ -97,16 +99,17 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
             return _applied(idempotency_key, request, response)
         if idempotency_key is not None:
             found = response.responses[0].response_range.kvs
+            # The version is one higher: an earlier attempt was applied, and only its answer was lost.
             if found and found[0].version == idempotency_key.version + 1:
                 idempotency_key.version += 1
                 succeeded = found[0].value == _THEN
                 return (yield from _recall(request, succeeded, found[0].mod_revision))
+            # The key existed before, so it has been deleted with the session's lease.
             if idempotency_key.version and not found:
                 raise _session_gone(again)
+            # An earlier attempt may have created the key, which was then deleted with the session.
             if again and not found and session is not None:
-                yield from _check_session(
-                    session, again
-                )  # an attempt may have been applied, and its key be deleted with the session
+                yield from _check_session(session, again)
         return _refused(request, response.responses[0 if idempotency_key is None else 1 :])
 
 
@@ -131,6 +134,7 @@ def finish_abandoned(session: EtcdSession) -> Steps:
 
 
 def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request, again: bool) -> Any:
+    """Build the outer transaction. Its failure branch reads the compared keys, to show which condition failed."""
     if _is_plain(idempotency_key, request):
         branches = [operation(one) for one in request.success], [operation(one) for one in request.failure]
         return rpc.TxnRequest(compare=request.compares, success=branches[0], failure=branches[1])
@@ -163,8 +167,9 @@ def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, 
 def _put_idempotency_key(
     session: EtcdSession | None, idempotency_key: IdempotencyKey | None, value: bytes, is_needed: bool
 ) -> list[Any]:
-    """A branch that changes nothing needs no idempotency key, unless an earlier attempt may still arrive: it must find
-    a higher version.
+    """Return the operation that puts the idempotency key, in a list, or an empty list if it is not needed.
+
+    A branch without writes needs it only if an earlier attempt may still arrive, which has to find a higher version.
     """
     if idempotency_key is None or session is None or not is_needed:
         return []
@@ -172,10 +177,10 @@ def _put_idempotency_key(
 
 
 def _is_plain(idempotency_key: IdempotencyKey | None, request: Request) -> bool:
-    """Whether the transaction can be sent as it is, with as many operations as etcd allows.
+    """Whether the transaction can be sent without an outer one, and so with as many operations as etcd allows.
 
-    One that only reads cannot: up to 3.5.4, etcd executes it within the caller's deadline, and *panics* when that
-    passes. One that contains another transaction goes through the log.
+    A read-only transaction cannot. Up to 3.5.4, etcd executes it under the caller's deadline, and *panics* when that
+    passes. Nesting avoids this, because a transaction that contains another goes through the log.
     """
     return idempotency_key is None and not request.guards and request.unchanged is None and _writes(request)
 
@@ -185,6 +190,7 @@ def _writes(request: Request) -> bool:
 
 
 def _applied(idempotency_key: IdempotencyKey | None, request: Request, response: Any) -> Applied:
+    """Extract the results of the user's operations from the response, undoing the nesting of `_outer`."""
     revision = response.header.revision
     succeeded, responses = True, list(response.responses)
     if _is_plain(idempotency_key, request):
@@ -203,7 +209,10 @@ def _applied(idempotency_key: IdempotencyKey | None, request: Request, response:
 
 
 def _refused(request: Request, responses: Sequence[Any]) -> Changed:
-    """Raises FencingTokenStale, also when the key has changed as well."""
+    """Find out which outer condition failed.
+
+    A stale guard raises FencingTokenStale, even if the key has changed too.
+    """
     for (key, wanted), response in zip(request.guards, responses, strict=False):
         kvs = response.response_range.kvs
         actual = kvs[0].create_revision if kvs else 0
@@ -219,7 +228,7 @@ def _refused(request: Request, responses: Sequence[Any]) -> Changed:
 
 
 def _check_session(session: EtcdSession, again: bool) -> Steps:
-    """Find out which lease does not exist: that of the session, or the user's."""
+    """Raise an error if the session's lease has ended. etcd's "lease not found" may also mean the user's lease."""
     response = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=session.lease_id), safe=True)
     if response.TTL < 0:
         raise _session_gone(again)
@@ -240,7 +249,10 @@ def _denied(error: PermissionDenied, again: bool) -> PermissionDenied:
 
 
 def _of_all(error: RaftKVError, again: bool) -> RaftKVError:
-    """A refusal holds for the last attempt. The outcome of an earlier one without an answer is unknown."""
+    """Mark the error as `may_have_happened` if an earlier attempt got no answer.
+
+    A refusal covers only the last attempt.
+    """
     error.may_have_happened = again
     return error
 
@@ -249,6 +261,7 @@ def _of_all(error: RaftKVError, again: bool) -> RaftKVError:
 
 
 def _recall(request: Request, succeeded: bool, revision: Revision) -> Steps:
+    """Rebuild the lost answer of a transaction that was applied at `revision`. Raises AnswerDropped."""
     branch = request.success if succeeded else request.failure
     items: list[list[Any]] = []
     try:
@@ -271,6 +284,7 @@ def _recall_one(branch: Sequence[Command], position: int, command: Command, revi
         response = yield read(rpc.RangeRequest(key=command[2], range_end=command[3], revision=revision - 1))
         kvs = [kv_items(kv) for kv in response.kvs]
         return [DELETE_RANGE, revision, len(kvs), kvs if command[4] & PREV_KV else []]
+    # A read between two writes saw a state that no revision has, so its result cannot be rebuilt.
     before, behind = writes(branch[:position]), writes(branch[position + 1 :])
     if kind == RANGE and not (before and behind):
         request = operation(command).request_range

@@ -1,5 +1,6 @@
-"""Commands as messages of etcd, and its messages as items of answers. raftkv.server.protocols.etcd.translate does the
-opposite, for the server.
+"""Translates commands to etcd's messages, and etcd's responses to the items of answers.
+
+raftkv.server.protocols.etcd.translate does the opposite, for the server.
 """
 
 from typing import Any, Final, Sequence
@@ -61,7 +62,7 @@ def range_request(command: Command) -> Any:
 
 
 def read(request: Any) -> Rpc:
-    """A range request."""
+    """Return the RPC for a range request."""
     return Rpc(rpcs.RANGE, request, safe=True, leaderless=request.serializable)
 
 
@@ -70,7 +71,7 @@ def range_items(response: Any, revision: int) -> list[Any]:
 
 
 def operation(command: Command) -> Any:
-    """An operation of a branch."""
+    """Translate one operation of a transaction's branch."""
     kind = command[0]
     if kind == PUT:
         _, _, key, value, lease, flags = command
@@ -112,7 +113,7 @@ def equals(target: int, key: bytes, operand: int) -> Any:
 
 
 def operation_items(command: Command, response: Any, revision: int) -> list[Any]:
-    """The answer to an operation of a branch: its kind, then its items."""
+    """Translate the response to one operation of a branch. The result has the operation's kind, then its items."""
     kind = command[0]
     if kind == PUT:
         put = response.response_put

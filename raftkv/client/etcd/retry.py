@@ -1,12 +1,11 @@
-"""One call on an etcd cluster: which attempt comes next, at which endpoint, with which timeout, and what a failure
-means. SANS-IO.
+"""The retry logic of a call on etcd, without I/O: the next attempt, its endpoint and timeout, and what a failure means.
 
-EtcdRetry runs a program (rpcs.py). The dispatcher does what `start`, `on_response`, `on_failure` and `on_pause_over`
-return, until that is Done; errors are raised. `may_have_happened` of an error is that of the whole call.
+EtcdRetry runs a program (rpcs.py). `start`, `on_response`, `on_failure` and `on_pause_over` each return the next step
+for the dispatcher, until the step is Done. Errors are raised, and their `may_have_happened` covers the whole call.
 
 `classify` turns etcd's status into an error and an Outcome. As in etcd, `Unavailable` means that another attempt may
-succeed, and the text tells whether this one was proposed to the log. When neither is clear, the write counts as
-possibly done.
+succeed, and the text tells whether this attempt was proposed to the log. In doubt, the write counts as possibly
+applied.
 """
 
 from enum import Enum
@@ -37,7 +36,7 @@ class Outcome(Enum):
 
 
 class Failure(NamedTuple):
-    """A call that failed."""
+    """The error of a failed RPC, and what it means for the call."""
 
     error: RaftKVError
     outcome: Outcome
@@ -93,7 +92,7 @@ _NOT_DONE: Final = {
     "rpc not supported for learner": "not_leader",
     "rpc not supported for non-voter": "not_leader",
 }
-_GIVEN_TO_THE_LOG: Final = {"server stopped": "shutting_down"}  # also the answer to writes that were proposed
+_GIVEN_TO_THE_LOG: Final = {"server stopped": "shutting_down"}  # etcd also answers so to writes that it has proposed
 _NOT_SENT: Final = ("failed to connect", "dns resolution failed", "connection refused", "name resolution")
 
 
@@ -130,7 +129,7 @@ def classify(number: int, text: str) -> Failure:
 
 
 class WatchRetry:
-    """Decides whether one watch goes on after its stream has ended, and when."""
+    """Decides whether and when a watch continues after its stream has ended."""
 
     def __init__(self, rotation: EndpointRotation) -> None:
         self._rotation = rotation
@@ -141,14 +140,17 @@ class WatchRetry:
         self._has_new_login = False
 
     def on_failed(self, address: str, cause: Exception) -> tuple[RaftKVError, float | None]:
-        """The error for a grpc.RpcError or a refusal, and the pause before the next stream. None: the watch ends."""
+        """Return the error for a grpc.RpcError or a refusal, and the pause before the next stream.
+
+        The pause is None if the watch has to end.
+        """
         if isinstance(cause, RaftKVError):
             error, is_final = cause, not is_transient(cause, None)
         else:
             error, outcome = classify(*status_of(cause))
             is_final = outcome is Outcome.FINAL
-        # For an unknown token, as after a restart of the member, etcd 3.5.0 to 3.5.5 answer a watch with
-        # `permission denied`.
+        # etcd 3.5.0 to 3.5.5 answer a watch with `permission denied` if the token is unknown, as after a restart of the
+        # member. So the client logs in again once before it treats that error as final.
         is_stale = error.code in _LOGIN.values() or (error.code in _MAYBE_LOGIN and not self._has_new_login)
         if is_stale and self._rotation.login is not None:
             self._rotation.token, self._has_new_login = "", True
@@ -164,17 +166,18 @@ def _error(code: str, message: str) -> RaftKVError:
 
 
 def _reason(text: str) -> str:
-    """The last part of gRPC's text about a connection: "Connection refused (111)" of a long line."""
+    """Return the last part of gRPC's long text about a connection, such as "Connection refused (111)"."""
     return text.rpartition(": ")[2] or text
 
 
 LOGIN_TIMEOUT_S = 10.0
 LOGINS_MAX = 3
-AT_ATTEMPTS_MAX = 3  # for a call to one particular member, whose answer may take an hour
+# Limits the attempts of a call to one unreachable member, because the timeout of such a call may be an hour.
+AT_ATTEMPTS_MAX = 3
 
 
 class Uncertain(Exception):
-    """Raised in a program: its call may have been done. `error` is the reason why that is unknown."""
+    """Thrown into a program whose RPC may or may not have been applied. `error` is the failure of that RPC."""
 
     def __init__(self, error: RaftKVError) -> None:
         super().__init__(error.message)
@@ -197,7 +200,7 @@ class Sleep(NamedTuple):
 
 
 class Done(NamedTuple):
-    """The answer."""
+    """The call has ended with this answer."""
 
     answer: Answer
 
@@ -206,7 +209,7 @@ Step: TypeAlias = Send | Sleep | Done
 
 
 class EtcdRetry:
-    """One call."""
+    """Runs the program of one call, with its retries and logins."""
 
     __slots__ = (
         "_attempt_s",
@@ -250,13 +253,13 @@ class EtcdRetry:
         self._reached = False
         self._last: dict[str, RaftKVError] = {}
         self.uncertain = False
-        """An attempt that is not safe to repeat has no answer."""
+        """Whether an RPC that is not safe to repeat has gone unanswered."""
 
     def start(self, now: float) -> Step:
         return self._resume(now, None, None)
 
     def on_response(self, now: float, response: Any) -> Step:
-        """etcd has answered."""
+        """Return the next step after etcd has answered."""
         self._failures = 0
         self._reached = True
         if self._logging_in:
@@ -266,7 +269,7 @@ class EtcdRetry:
         return self._resume(now, response, None)
 
     def on_failure(self, now: float, number: int, text: str) -> Step:
-        """The call failed, in etcd or in gRPC."""
+        """Return the next step after the RPC has failed, in etcd or in gRPC."""
         assert self._rpc is not None, "something was sent"
         failure = classify(number, text)
         error = failure.error
@@ -300,10 +303,11 @@ class EtcdRetry:
         return self._send(now) if self._rpc is not None else self._resume(now, None, None)
 
     def abandon(self) -> None:
-        """End the program: the call has ended."""
+        """Close the program, because the call has ended."""
         self._program.close()
 
     def _resume(self, now: float, response: Any, error: BaseException | None) -> Step:
+        """Send the response or throw the error into the program, and return the step for what it yields next."""
         self._rpc = None
         try:
             step = self._program.send(response) if error is None else self._program.throw(error)

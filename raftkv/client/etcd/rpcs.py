@@ -1,4 +1,7 @@
-"""What programs yield: a call of etcd, or a pause. And the paths of etcd's procedures."""
+"""What a program yields (an RPC or a pause), and the paths of etcd's procedures.
+
+A program is a generator that executes one command on etcd. It does no I/O itself; retry.py runs it.
+"""
 
 from typing import Any, Final, Generator, NamedTuple, TypeAlias
 
@@ -6,33 +9,30 @@ from raftkv.wire.commands import OK, Answer
 
 
 class Rpc(NamedTuple):
-    """One call. The program gets its response, or an error is raised in it."""
+    """One RPC. The program's `yield` returns the response, or raises the error."""
 
     path: str
     request: Any
-    """A message.
-
-    For a stream (`streams`): the list of all messages to send; the response is the list of all that are received.
-    """
+    """The request message. With `streams`, it is the list of all messages to send, and the response is a list, too."""
     safe: bool
-    """It may be done twice, so it is always repeated. Otherwise it is repeated only when it was certainly not done."""
+    """Whether executing it twice is harmless. If not, it is retried only when it was certainly not executed."""
     at: str = ""
-    """The only address to send it to; empty: any."""
+    """The only address to send it to. If this is empty, any endpoint will do."""
     leaderless: bool = False
-    """A member without a leader may answer it."""
+    """Whether a member without a leader may answer it."""
     streams: bool = False
 
 
 class Pause(NamedTuple):
-    """Wait, because other clients have changed the same key first several times."""
+    """A pause to back off, after the write has lost several races with other clients for the same key."""
 
     seconds: float
 
 
 Program: TypeAlias = Generator[Rpc | Pause, Any, Answer]
-"""Executes one command and returns its answer."""
+"""A generator that executes one command and returns its answer."""
 Steps: TypeAlias = Generator[Rpc | Pause, Any, Any]
-"""A part of a program."""
+"""A part of a program, which is called with `yield from`."""
 
 RANGE: Final = "/etcdserverpb.KV/Range"
 PUT: Final = "/etcdserverpb.KV/Put"
@@ -56,13 +56,13 @@ AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 AUTH: Final = "/etcdserverpb.Auth/"
 
 LOG_IN: Final = Rpc(AUTHENTICATE, None, safe=True)
-"""Only log in, if the client has a login and no token yet."""
+"""A placeholder that sends nothing itself. It only makes a client that has credentials but no token log in."""
 
 
 def log_in() -> Program:
-    """For streams, which the dispatcher opens itself.
+    """A program that only logs in, before the dispatcher opens a stream.
 
-    There is no other call that every user may make in every release of etcd.
+    No ordinary RPC can trigger the login, because there is none that every user may call in every release of etcd.
     """
     yield LOG_IN
     return [OK]

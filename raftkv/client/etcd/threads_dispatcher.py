@@ -1,6 +1,6 @@
-"""The calls of the blocking engine for etcd: see dispatcher.py.
+"""The dispatcher of the blocking engine for etcd. dispatcher.py has the logic.
 
-It has no threads besides those of gRPC. Those do not exist in a forked child, which is refused.
+It uses no threads besides gRPC's. Those do not exist in a forked child, so calls in a child are refused.
 """
 
 import threading
@@ -19,7 +19,7 @@ from raftkv.wire.commands import Answer, Command
 
 
 class StreamRequests:
-    """The requests of a stream that stays open until `end`."""
+    """The request iterator of a stream. After the first requests it blocks until `end`, which keeps the stream open."""
 
     def __init__(self, first: list[Any]) -> None:
         self._first = first
@@ -34,13 +34,13 @@ class StreamRequests:
 
 
 class EtcdDispatcher(BaseEtcdDispatcher):
-    """All calls of one blocking client, from any thread."""
+    """Runs all calls of one blocking client, from any thread."""
 
     def __init__(self, target: EtcdTarget, options_: Options) -> None:
         self.lock = threading.Lock()
         self._ended = threading.Event()
         self._is_inherited = False
-        """Whether this is a forked child of the process that uses it."""
+        """Whether this is a forked child of a process that had already used the client."""
         super().__init__(target, options_, grpc, monotonic, threading.Lock)
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
@@ -49,12 +49,12 @@ class EtcdDispatcher(BaseEtcdDispatcher):
         return run(self._call(command, kind, self._timeout_of(timeout_s)))
 
     def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
-        """Like call, but only to this address."""
+        """Like `call`, but send it only to this address."""
         self._check_process()
         return run(self._ask(address, command, timeout_s))
 
     def on_forked(self) -> None:
-        """A client that the parent has not used yet belongs to either of them."""
+        """In a forked child: refuse all calls, unless the parent had not used the client yet."""
         self._is_inherited = self._is_inherited or bool(self._channels)
         self.lock = threading.Lock()  # a thread of the parent may have held it
 
@@ -83,7 +83,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
             channel.close()
 
     def channel(self, address: str) -> Any:
-        """Raises ClientClosed, and InvalidRequest in a forked child."""
+        """Return the channel to this address. Raises ClientClosed, or InvalidRequest in a forked child."""
         self._check_process()
         with self.lock:
             self.check_open()
@@ -93,7 +93,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
         try:
             return list(self._start(step)) if step.rpc.streams else self._start(step)
         except ValueError:
-            self.check_open()  # gRPC raises it for a closed channel
+            self.check_open()  # gRPC raises ValueError for a closed channel
             raise
 
     async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:

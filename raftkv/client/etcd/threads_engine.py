@@ -1,4 +1,4 @@
-"""The engine of a blocking client on an etcd cluster: `raftkv.Client("etcd://...")` has one."""
+"""The engine of a blocking client on an etcd cluster, as created by `raftkv.Client("etcd://...")`."""
 
 from functools import partial
 
@@ -12,7 +12,7 @@ from raftkv.client.threads.lease_keepalive import LeaseRenewer, Owner
 
 
 class EtcdEngine(BaseEngine[EtcdDispatcher]):
-    """Calls and watches share one dispatcher, because gRPC multiplexes them."""
+    """An engine whose calls and watches share one dispatcher, because gRPC multiplexes them."""
 
     def __init__(self, target: EtcdTarget, options: Options) -> None:
         dispatcher = EtcdDispatcher(target, options)
@@ -20,7 +20,7 @@ class EtcdEngine(BaseEngine[EtcdDispatcher]):
         self._target = target
 
     def hash(self, password: str) -> str:
-        """etcd hashes passwords itself."""
+        """Return the password unchanged: etcd hashes passwords itself."""
         return password
 
     def _new_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> EtcdWatch:

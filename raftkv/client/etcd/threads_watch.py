@@ -1,8 +1,7 @@
 """Watches of the blocking client on etcd.
 
-Each has its own stream, and a thread that reads it, because gRPC has no time limit for one response.
-
-That thread is at most one response ahead of the consumer, so gRPC holds etcd back when the consumer is slow.
+Each watch has its own stream, and a thread that reads it, because gRPC has no timeout for a single response. The thread
+stays at most one response ahead of the consumer, so gRPC's flow control slows etcd down for a slow consumer.
 """
 
 import threading
@@ -27,10 +26,10 @@ class _Stream:
 
     def __init__(self, dispatcher: EtcdDispatcher, address: str, request: Any) -> None:
         self.responses: SimpleQueue[Any] = SimpleQueue()
-        """The last one is an exception."""
+        """The responses that the thread has read. The last item is an exception."""
         self.room = threading.Semaphore(0)
         self.answer_by = monotonic() + dispatcher.options.attempt_timeout_s
-        """For the first response; 0: it has arrived."""
+        """The deadline for the first response, or 0 once it has arrived."""
         self._requests = StreamRequests([request])
         self._call = dispatcher.stream(address, iter(self._requests))
         threading.Thread(target=self._read, name="raftkv-watch", daemon=True).start()
@@ -89,7 +88,7 @@ class EtcdWatch(Watch):
         if dispatcher.rotation.needs_login:
             run(dispatcher.run(log_in(), dispatcher.timeout_s))
         self._stream = _Stream(dispatcher, self._address, watch_request(self._state.command()))
-        if self._closed is not None:  # meanwhile
+        if self._closed is not None:  # the watch was closed while the stream was being opened
             self._hang_up()
 
     def _read(self, stream: _Stream, timeout_s: float) -> None:

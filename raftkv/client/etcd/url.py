@@ -1,5 +1,6 @@
-"""Endpoints of an etcd cluster: `etcd://a:2379,b:2379`, or etcds:// with TLS. Parsed without gRPC, so that mistakes are
-reported before it is imported.
+"""Parses the endpoints of an etcd cluster: `etcd://a:2379,b:2379`, or `etcds://` for TLS.
+
+This module does not import gRPC, so that mistakes are reported before that import.
 """
 
 from typing import Final, NamedTuple, Sequence
@@ -14,14 +15,14 @@ _SCHEMES: Final = (PLAIN, ENCRYPTED)
 
 
 class EtcdTarget(NamedTuple):
-    """The addresses in the given order, and the TLS options; None: no TLS."""
+    """The addresses in the given order, and the TLS options (None without TLS)."""
 
     addresses: tuple[str, ...]
     tls: Tls | None
 
 
 def parse(endpoints: str | Sequence[str], tls: Tls | None, cluster_name: str | None = None) -> EtcdTarget:
-    """All endpoints have the same scheme; it may be given for the first one only.
+    """Parse the endpoints. All have the same scheme, so it is enough to give it for the first.
 
     Raises ConfigError that names the wrong part.
     """

@@ -1,6 +1,6 @@
-"""The verbs of users and roles as calls of etcd.
+"""The programs of the commands for users and roles.
 
-Names and errors are the same. Passwords are sent as text, and etcd hashes them.
+etcd has the same operations and errors as raftkv. Passwords are sent unhashed, and etcd hashes them.
 """
 
 from typing import Any, Callable, Final

@@ -1,9 +1,7 @@
-"""`wait` and `wait_for` for etcd, which has no such call: read the keys, and watch them until the condition holds.
+"""Emulates `wait` and `wait_for`, which etcd lacks: read the keys, then watch them until the condition holds.
 
-SANS-IO.
-
-The condition is checked after every revision that changed one of the keys, for all keys at that revision, as raftkv's
-members do.
+As on a raftkv member, the condition is checked after every revision that changed one of the keys, against all keys at
+that revision. This module does no I/O.
 """
 
 from typing import Any
@@ -21,7 +19,7 @@ from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_EXISTS
 
 
 class WaitEmulation:
-    """One WAIT."""
+    """The keys and the condition of one WAIT command."""
 
     __slots__ = ("_all", "_condition", "_keys", "_revision")
 
@@ -29,8 +27,9 @@ class WaitEmulation:
         _, self._condition, self._all, self._keys, self._revision = command
 
     def read_keys(self, revision: Revision = 0) -> Program:
-        """Read all keys at one revision (0: the current one): [OK, revision, key-values]. If it is compacted, at the
-        current one.
+        """Read all keys at one revision, and return [OK, revision, key-values].
+
+        If `revision` is 0 or has been compacted, the current revision is read.
         """
         found: list[KeyValueItems | None] = []
         for key in self._keys:  # not in one transaction: see _is_plain in idempotent_txn.py
@@ -48,19 +47,19 @@ class WaitEmulation:
         return all(met) if self._all else any(met)
 
     def requests(self, seen: Answer) -> list[Any]:
-        """The watches from the next revision on, one per key."""
+        """Return one watch request per key, starting after the revision of `seen`."""
         return [
             watch_request([WATCH_CREATE, key, b"", seen[1] + 1, 0], watch_id=number)
             for number, key in enumerate(dict.fromkeys(self._keys), 1)
         ]
 
     def on_event(self, event: Any) -> Revision:
-        """The revision at which to read the keys because of this event; 0: the event cannot fulfil the condition."""
+        """Return the revision at which to read the keys after this event, or 0 if it cannot fulfil the condition."""
         deleted = event.type == kv_pb2.Event.DELETE
         return int(event.kv.mod_revision) if self._is_met(None if deleted else kv_items(event.kv)) else 0
 
     def answer_of(self, event: Any) -> Answer | None:
-        """The answer, if the event contains it: with a single key."""
+        """Return the answer if the event alone provides it, which is so for a wait on a single key."""
         if len(self._keys) != 1:
             return None
         deleted = event.type == kv_pb2.Event.DELETE

@@ -1,7 +1,7 @@
-"""Writes of keys: PUT, DELETE_RANGE, TXN, INCREMENT and APPEND, each of them also under guards.
+"""The programs that write keys: PUT, DELETE_RANGE, TXN, INCREMENT and APPEND, each with or without guards.
 
-INCREMENT and APPEND read the value, compute the new one, and write it if the key has not changed. Otherwise they repeat
-this with the new value, which the refusal contains.
+INCREMENT and APPEND are compare-and-swap loops. They read the value, compute the new one, and write it if the key has
+not changed. Otherwise they try again with the current value, which the failed transaction returns.
 """
 
 import re
@@ -42,19 +42,18 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
-RACES_WITHOUT_PAUSE: Final = 3  # after so many lost races there is a pause before each attempt
+RACES_WITHOUT_PAUSE: Final = 3  # after this many lost races, each attempt is preceded by a pause
 PAUSE_S_MAX: Final = 0.1
-SESSIONS_MAX: Final = 3  # sessions that may end during one call
+SESSIONS_MAX: Final = 3  # how many sessions may expire during one call before it fails
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}\Z")
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
 def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], float]) -> Program:
-    """A write of keys.
+    """The program of a write.
 
-    Without a session, or without room for an idempotency key, it ends at the first attempt without an answer.
-
-    With a session, abandoned writes are finished first in any case.
+    Without a session, or without room for an idempotency key, the write is not retried after an unanswered attempt.
+    With a session, abandoned writes are always settled first.
     """
     guards: Sequence[tuple[bytes, Revision]] = ()
     inner = command
@@ -78,11 +77,11 @@ def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], fl
 def _write_once(
     session: EtcdSession, guards: Sequence[tuple[bytes, Revision]], command: Command, draw: Callable[[], float]
 ) -> Program:
-    """Raises SessionGone."""
+    """Do the write exactly once, with an idempotency key. Raises SessionGone."""
     idempotency_key = session.take()
     try:
         answer = yield from _do(session, idempotency_key, guards, command, draw)
-    except BaseException as error:  # a GeneratorExit when the deadline passes
+    except BaseException as error:  # includes the GeneratorExit when the deadline passes
         if isinstance(error, RaftKVError) and not error.may_have_happened:
             session.give_back(idempotency_key)
         else:
@@ -93,9 +92,9 @@ def _write_once(
 
 
 def open_session(sessions: EtcdSessions) -> Steps:
-    """The session, renewed or new.
+    """Renew the session or open a new one, and return it.
 
-    It is replaced only when etcd says that it has ended: until then its abandoned writes may still be executed.
+    A session is replaced only when etcd says that it has ended. Until then its abandoned writes may still be applied.
     """
     session, sent_at = sessions.current, sessions.now()
     if session is not None and not session.gone:
@@ -109,7 +108,7 @@ def open_session(sessions: EtcdSessions) -> Steps:
     try:
         ttl_s = (yield Rpc(rpcs.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease_id, TTL=TTL_S), safe=True)).TTL
     except LeaseExists:
-        pass  # granted by an attempt that was not answered: the id is random
+        pass  # the id is random, so an unanswered attempt of this call has granted it
     sessions.current = EtcdSession(lease_id, sent_at, ttl_s)
     return sessions.current
 
@@ -140,7 +139,7 @@ def _change(
     command: Command,
     draw: Callable[[], float],
 ) -> Program:
-    """INCREMENT and APPEND. The key keeps its lease; a new one gets the command's."""
+    """Do an INCREMENT or APPEND. An existing key keeps its lease, and a new key gets the command's lease."""
     key, lease_of_new = command[2], command[4] if len(command) > 4 else 0
     response = yield read(rpc.RangeRequest(key=key))
     kv: KeyValueItems | None = kv_items(response.kvs[0]) if response.kvs else None
@@ -161,7 +160,7 @@ def _change(
 
 
 def _changed(command: Command, old: bytes, exists: bool) -> bytes:
-    """Raises NotANumber."""
+    """Return the value after the INCREMENT or APPEND. Raises NotANumber and InvalidRequest."""
     if command[0] == APPEND:
         return old + bytes(command[3])
     delta = command[3]
@@ -177,7 +176,7 @@ def _changed(command: Command, old: bytes, exists: bool) -> bytes:
 
 
 def _has_room(command: Command, guards: int) -> bool:
-    """Whether its transaction has room for an idempotency key, and does not delete it."""
+    """Whether the command's transaction has room for an idempotency key, and does not itself write to such keys."""
     if command[0] == DELETE_RANGE:
         return not covers_idempotency_keys(command[2], command[3])
     if command[0] != TXN:
@@ -199,13 +198,13 @@ def _touches_idempotency_keys(operation: Command) -> bool:
 
 
 def contended_key(command: Command) -> bytes | None:
-    """The key that a write has to read first. Other such writes of this client to the same key wait."""
+    """Return the key of an INCREMENT or APPEND, or None. A client's calls on the same such key take turns."""
     inner = command[3] if command[0] == GUARDED else command
     return bytes(inner[2]) if inner[0] in (INCREMENT, APPEND) else None
 
 
 def no_session_error(timeout_s: float) -> Unreachable:
-    """Another call of this client tried to open the session all that time."""
+    """Return the error for a write that timed out while another call of this client tried to open the session."""
     return Unreachable(f"no member could be reached within {timeout_s:.3g} s: no session could be opened for the write")
 
 

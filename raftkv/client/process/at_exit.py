@@ -1,7 +1,7 @@
-"""Releases what a program still holds when it ends without closing its clients.
+"""Revokes the leases that a program still holds when it exits without closing its clients.
 
-It ends after its last line, an uncaught exception, or sys.exit. Its locks would stay until their leases expire, and the
-same program, started again, would wait for them.
+This covers a normal end, an uncaught exception and sys.exit. Otherwise the program's locks would stay until their
+leases expire, and the restarted program would have to wait for them.
 """
 
 import atexit
@@ -10,11 +10,11 @@ from time import monotonic
 from typing import Final, Protocol
 
 REVOKE_S: Final = 1.0
-"""For the leases of all clients together. They also expire by themselves."""
+"""The time limit for revoking the leases of all clients together. The leases also expire by themselves."""
 
 
 class Holder(Protocol):
-    """Keeps leases alive."""
+    """An object that keeps leases alive."""
 
     def revoke_all(self, ends_at: float) -> None:
         """Revoke the leases of this process until `ends_at`, by the monotonic clock, without an event loop."""
@@ -23,14 +23,14 @@ class Holder(Protocol):
 
 _holders: set[Holder] = set()
 _is_told = False
-"""Whether this process, as a child of multiprocessing, will call `_release`.
+"""Whether the finalizer is registered in this child of multiprocessing.
 
-It ends by os._exit, which skips atexit.
+Such a child ends with os._exit, which skips the atexit handlers.
 """
 
 
 def add(holder: Holder) -> None:
-    """Have it revoke its leases at the end of this process."""
+    """Register a holder, whose leases are revoked when this process exits."""
     global _is_told
     _holders.add(holder)
     if not _is_told and (util := sys.modules.get("multiprocessing.util")) is not None:
@@ -42,7 +42,7 @@ def add(holder: Holder) -> None:
 
 
 def discard(holder: Holder) -> None:
-    """It holds nothing any more."""
+    """Unregister a holder that has no leases any more."""
     _holders.discard(holder)
 
 
@@ -51,16 +51,20 @@ def _release() -> None:
     for holder in list(_holders):
         try:
             holder.revoke_all(ends_at)
-        except Exception:  # whatever is gone already, such as gRPC: the program has ended
+        except Exception:  # the program is exiting, and parts such as gRPC may be shut down already
             pass
 
 
 def _release_unless_used() -> None:
-    """multiprocessing waits for the threads of a child only after this."""
+    """Revoke the leases unless another thread may still use them.
+
+    multiprocessing runs this finalizer before it joins the child's threads.
+    """
     import threading
 
     if all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
         _release()
 
 
-atexit.register(_release)  # with the first import of a client, so after the handlers that a program adds later
+# Registered at the first import of a client, so it runs after the handlers that the program registers later.
+atexit.register(_release)

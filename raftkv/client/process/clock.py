@@ -1,6 +1,6 @@
-"""The one clock of verbs, kept leases and recipes. `raftkv.testing` replaces `source` with its virtual time.
+"""The clock that verbs, kept leases and recipes use. `raftkv.testing` replaces `source` with its virtual time.
 
-Engines time their sockets and timers by the machine, because those do not follow another clock.
+Engines use the machine's clock directly, because sockets and timers cannot follow a virtual one.
 """
 
 import time as machine
@@ -18,7 +18,8 @@ class Clock:
 
     # A lease also runs out while the machine is suspended. time.monotonic leaves that time out on Linux and macOS.
     if hasattr(machine, "clock_gettime"):
-        _LEASE_CLOCK = getattr(machine, "CLOCK_BOOTTIME", machine.CLOCK_MONOTONIC)  # on macOS, the latter counts it
+        # On macOS, CLOCK_MONOTONIC includes the time of a suspension.
+        _LEASE_CLOCK = getattr(machine, "CLOCK_BOOTTIME", machine.CLOCK_MONOTONIC)
 
         def lease_clock(self) -> float:
             return machine.clock_gettime(self._LEASE_CLOCK)
@@ -36,7 +37,7 @@ class Clock:
 
 MACHINE: Final = Clock()
 source = MACHINE
-"""It is looked up at each reading, so the functions below can be imported by name."""
+"""The clock in use. The functions below look it up at each call, so they can be imported by name."""
 
 
 def monotonic() -> float:

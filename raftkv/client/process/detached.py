@@ -1,7 +1,7 @@
-"""Starts a Python process that accompanies this program, and lets it see whether the program runs. Linux only.
+"""Starts a helper Python process, and lets it check whether this program is still running. Linux only.
 
-It is in a session of its own, so signals to the program's process group do not reach it. It is a grandchild whose
-parent has exited, so a program that waits for all its children does not wait for it.
+The helper has its own session, so signals to the program's process group do not reach it. It is a grandchild whose
+parent has exited, so a program that waits for all its children does not wait for the helper.
 """
 
 import os
@@ -12,11 +12,11 @@ from typing import Final, Literal, Sequence
 from raftkv.errors import ConfigError
 
 OWN_STAT: Final = "/proc/self/stat"
-"""An open descriptor of it goes on describing this process, also when another one gets its id."""
+"""An open descriptor of this file keeps referring to the process that opened it, even if the process id is reused."""
 
 
 def check_system() -> None:
-    """Raise ConfigError if no such process can work here."""
+    """Raise ConfigError if a helper process cannot work on this system."""
     if not os.path.exists(OWN_STAT):
         raise ConfigError(
             "lease_process needs Linux with /proc, to see whether the program is stopped: leave the option out, and "
@@ -26,7 +26,7 @@ def check_system() -> None:
 
 
 def _interpreter() -> str:
-    """Raises ConfigError. In uWSGI and in frozen programs, sys.executable is not Python."""
+    """Return the path of Python, or raise ConfigError. In uWSGI and frozen programs, sys.executable is not Python."""
     installed = os.path.join(sys.exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
     for path in (sys.executable or "", installed):
         if os.path.basename(path).startswith(("python", "pypy")) and os.access(path, os.X_OK):
@@ -35,12 +35,13 @@ def _interpreter() -> str:
 
 
 def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int) -> None:
-    """Run `main(*descriptors)` of a module in such a process. Raises OSError and ConfigError.
+    """Run `main(*descriptors)` of a module in a helper process. Raises OSError and ConfigError.
 
-    It returns when the interpreter has started, before the module is imported.
+    Returns once the interpreter has started, before the module is imported.
     """
     code = f"import os; os.fork() and os._exit(0); import {module} as m; m.main(*{list(descriptors)})"
-    # -S: no sitecustomize or .pth file may patch or instrument it. An editable installation is not on sys.path.
+    # -S keeps sitecustomize and .pth files from patching or instrumenting the helper. The package's folder is added to
+    # the path, because an editable installation is not on sys.path.
     package_folder = os.path.dirname(sys.modules["raftkv"].__path__[0])
     path = os.pathsep.join(os.path.abspath(each) for each in [*sys.path, package_folder])
     subprocess.run(
@@ -51,7 +52,7 @@ def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int) -
         pass_fds=descriptors,
         start_new_session=True,
         env={**os.environ, "PYTHONPATH": path},
-        check=False,  # a failure shows as the end of `stderr`
+        check=False,  # the caller notices a failure when the `stderr` pipe closes
     )
 
 
@@ -61,5 +62,5 @@ def state_of(stat: int) -> Literal["running", "stopped", "ended"]:
         text = os.pread(stat, 4096, 0)
     except ProcessLookupError:
         return "ended"
-    letter = text.rpartition(b") ")[2][:1]  # behind the program's name, which can contain anything
+    letter = text.rpartition(b") ")[2][:1]  # the state follows the program's name, which can contain anything
     return "ended" if letter in (b"Z", b"X") else "stopped" if letter in (b"T", b"t") else "running"

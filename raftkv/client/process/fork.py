@@ -1,4 +1,4 @@
-"""Tells parts of the client that this process is a new child of os.fork, before other code of the program runs in it.
+"""Notifies parts of the client in a new child of os.fork, before any other code of the program runs there.
 
 The child has copies of the parent's sockets, locks, sessions and leases, but none of its other threads.
 """
@@ -11,7 +11,7 @@ from raftkv.errors import NotHeld
 
 
 class Inherited(Protocol):
-    """Something that a forked child must not go on using as it is."""
+    """An object that has to be reset or disabled in a forked child."""
 
     def on_forked(self) -> None:
         """Runs in the child, which has no other threads yet.
@@ -33,7 +33,7 @@ Comparing it costs less than a system call for the process id.
 
 
 def inherited_error(what: str) -> NotHeld:
-    """For a forked child that wants to use what its parent holds."""
+    """Return the error for a forked child that tries to use what its parent holds."""
     return NotHeld(
         f"{what} belongs to the parent process, and a forked child cannot use or release it: acquire it in this process"
     )

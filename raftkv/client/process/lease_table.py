@@ -1,8 +1,8 @@
-"""The table of leases in memory that a program shares with its lease process (threads/lease_process.py).
+"""The table of leases in the memory that a program shares with its lease process (threads/lease_process.py).
 
 Neither side ever waits for the other, so either may be blocked, stopped or killed at any point. Each cell is one
-aligned 64-bit word, which is read and written whole, and has one writer. Times are milliseconds of `lease_clock`, which
-is the same in all processes of a machine.
+aligned 64-bit word, which is read and written atomically and has one writer. Times are milliseconds of `lease_clock`,
+which is the same in all processes of a machine.
 """
 
 import mmap
@@ -18,16 +18,16 @@ ROWS_MAX: Final = 2**20  # rows that were never used take no memory
 # The cells of the header.
 _ROWS, _IS_PAUSED = range(2)
 _HEADER: Final = 2
-# The cells of a row. It is in use while its id is not 0. The lease process writes only the last one.
+# The cells of a row. A row is in use while its id is not 0. The lease process writes only the last cell.
 _ID, _TTL, _IS_SHARED, _IS_PATIENT, _VALID_UNTIL, _REPORT = range(6)
 _ROW: Final = 6
 _BYTES: Final = 8 * (_HEADER + _ROW * ROWS_MAX)
 
-# A report is `time * _TAGS + id % _TAGS`. The row may have been given to another lease during a renewal, and one word
-# cannot be torn.
-_TAGS: Final = 1_048_573  # a prime, so that ids that programs choose differ, too
+# The lease process reports a renewal as `time * _TAGS + id % _TAGS`. The tag identifies the lease, because the row may
+# have been given to another lease during the renewal. Time and tag share one word, so that they are written atomically.
+_TAGS: Final = 1_048_573  # a prime, so that the regular ids that programs choose also get different tags
 _TIME_MS_MAX: Final = 2**43 - 1
-_GONE: Final = 1  # instead of a time
+_GONE: Final = 1  # reported instead of a time if the lease does not exist
 
 
 class Lease(NamedTuple):
@@ -40,7 +40,7 @@ class Lease(NamedTuple):
 
 
 class LeaseTable:
-    """The table in one of the two processes."""
+    """One process's view of the shared table."""
 
     def __init__(self, descriptor: int) -> None:
         self._cells = memoryview(mmap.mmap(descriptor, _BYTES)).cast("q")
@@ -49,7 +49,7 @@ class LeaseTable:
 
     @staticmethod
     def new_file() -> int:
-        """The descriptor of an empty table. Raises OSError."""
+        """Create an empty table and return its file descriptor. Raises OSError."""
         if hasattr(os, "memfd_create"):
             descriptor = os.memfd_create("raftkv-leases")
         else:
@@ -71,7 +71,10 @@ class LeaseTable:
         self._cells[_IS_PAUSED] = is_paused
 
     def new_row(self, lease_id: int) -> "Row":
-        """A row that is not filled yet. One thread at a time may call this. Raises TooManyLeases."""
+        """Allocate a row, which the caller then fills.
+
+        Only one thread at a time may call this. Raises TooManyLeases.
+        """
         if self._free:
             first_cell = self._free.pop().first_cell
         elif (count := self._cells[_ROWS]) < ROWS_MAX:
@@ -80,7 +83,7 @@ class LeaseTable:
         else:
             raise TooManyLeases(f"a client with lease_process keeps at most {ROWS_MAX} leases alive: use more clients")
         row = Row(self._cells, first_cell, lease_id)
-        # A row is free when nothing refers to it, because a thread may still be about to write to a withdrawn one.
+        # A row is reused only after its Row was garbage collected, because a thread may still write to a withdrawn row.
         reference = self._rows[first_cell] = _RowReference(row, self._free.append)
         reference.first_cell = first_cell
         return row
@@ -101,19 +104,22 @@ class LeaseTable:
         return found
 
     def ends_at(self, first_cell: int, lease_id: int) -> float:
-        """By the last renewal of either process. 0 if the lease does not exist, or was withdrawn."""
+        """Return when the lease expires, by the latest renewal of either process, or 0 if it is gone or withdrawn."""
         reported = _reported(self._cells[first_cell + _REPORT], lease_id)
         if reported is None or self._cells[first_cell + _ID] != lease_id:
             return 0.0
         return max(reported, self._cells[first_cell + _VALID_UNTIL] / 1000)
 
     def is_wanted(self, lease: Lease, now: float) -> bool:
-        """Whether a renewal is of use. A lease that has run out is lost for the program, unless it is patient."""
+        """Whether the lease should still be renewed.
+
+        The program treats an expired lease as lost. Only a patient lease (see `Row.fill`) is renewed after its expiry.
+        """
         ends_at = self.ends_at(lease.first_cell, lease.lease_id)
         return ends_at > (0.0 if self._cells[lease.first_cell + _IS_PATIENT] else now)
 
     def report(self, lease: Lease, valid_until: float | None) -> None:
-        """The lease was renewed. None: it does not exist."""
+        """Record the result of a renewal. `valid_until` is None if the lease does not exist."""
         time_ms = _GONE if valid_until is None else min(int(1000 * valid_until), _TIME_MS_MAX)
         self._cells[lease.first_cell + _REPORT] = time_ms * _TAGS + lease.lease_id % _TAGS
 
@@ -130,14 +136,18 @@ class Row:
         self._generation = fork.generation
 
     def fill(self, ttl_s: float, is_shared: bool, valid_until: float, is_patient: bool = False) -> None:
-        """From now on the lease process looks after the lease. `is_patient`: until the cluster says that it is gone."""
+        """Hand the lease to the lease process.
+
+        A patient lease is renewed even after its local expiry, until the cluster answers that it is gone.
+        """
         cells, first = self._cells, self._first
         cells[first + _TTL] = int(1000 * ttl_s)
         cells[first + _IS_SHARED] = is_shared
         cells[first + _IS_PATIENT] = is_patient
-        cells[first + _REPORT] = 0  # of an earlier lease with this id
+        cells[first + _REPORT] = 0  # clear the report of an earlier lease with this id
         self.publish(valid_until)
-        cells[first + _ID] = self._lease_id  # last: the program may be killed before
+        # The id comes last, so that the row stays unused if the program is killed while filling it.
+        cells[first + _ID] = self._lease_id
 
     def publish(self, valid_until: float) -> None:
         self._cells[self._first + _VALID_UNTIL] = int(1000 * valid_until)
@@ -156,6 +166,7 @@ class _RowReference(ref[Row]):
 
 
 def _reported(report: int, lease_id: int) -> float | None:
+    """Decode a report: the time of expiry, 0 if the report is about another lease, or None if the lease is gone."""
     time_ms, tag = divmod(report, _TAGS)
     if tag != lease_id % _TAGS:
         return 0.0

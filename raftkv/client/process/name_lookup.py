@@ -1,8 +1,8 @@
-"""Resolves the names of hosts, for both clients, within the caller's time.
+"""Resolves host names for both clients, within the caller's deadline.
 
-getaddrinfo cannot be interrupted, and with a silent resolver it takes 10 s and more. So names are resolved in a daemon
-thread that is never joined, and a call stops waiting for it at its own deadline. Connections to the same name share a
-lookup, so a silent resolver costs one thread per name.
+getaddrinfo cannot be interrupted, and takes 10 s or more if the resolver does not answer. So each name is resolved in a
+daemon thread that is never joined, and a call stops waiting at its own deadline. Connections to the same name share a
+lookup, so an unresponsive resolver costs one thread per name.
 """
 
 import os
@@ -32,19 +32,19 @@ class _Lookup:
             self._run()
 
     def call_when_over(self, callback: Callable[[], None]) -> None:
-        """Call it once, from any thread."""
+        """Call `callback` once when the lookup has ended. It may be called in any thread."""
         self._waiting.append(callback)
         if self.is_over:
             self._wake()
 
     def result(self) -> Sequence[AddressInfo]:
-        """Raises OSError or UnicodeError."""
+        """Return the addresses. Raises OSError or UnicodeError."""
         if self._error is not None:
             raise self._error.with_traceback(None)  # it may be raised in several threads
         return self._found
 
     def _run(self) -> None:
-        # As bytes: for text the interpreter loads its tables for international names, which takes 2 ms.
+        # Pass bytes if possible: for a str, Python loads its IDNA tables, which takes 2 ms.
         name: str | bytes = self._host.encode("ascii") if self._host.isascii() else self._host
         try:
             self._found = socket.getaddrinfo(name, self._port, type=socket.SOCK_STREAM)
@@ -63,17 +63,20 @@ class _Lookup:
 
 
 _lookups: Final[dict[tuple[int, str, int], _Lookup]] = {}
-"""The last lookup of each name, by process, because a forked child has no threads of its parent."""
+"""The latest lookup of each name.
+
+The key includes the process id, because a forked child lacks the parent's threads.
+"""
 
 
 _accepting: Final[dict[tuple[str, int], Any]] = {}
-"""Of each name with several addresses, the one that has accepted the last connection."""
+"""For each name with several addresses, the address that accepted the latest connection."""
 
 
 def note_accepting(host: str, port: int, target: Any) -> None:
-    """This address of the host accepts connections, so it is the first one from now on.
+    """Remember that this address of the host accepts connections, and try it first from now on.
 
-    Another may swallow packets, which costs time.
+    The other addresses may drop packets, which costs time.
     """
     _accepting[host, port] = target
 
@@ -97,7 +100,7 @@ def resolve(host: str, port: int, timeout_s: float | None) -> Sequence[AddressIn
 
 
 async def resolve_async(host: str, port: int) -> Sequence[AddressInfo]:
-    """The same for asyncio. It can be cancelled at any time."""
+    """Like `resolve`, for asyncio. It has no timeout, but can be cancelled at any time."""
     from asyncio import get_running_loop
 
     literal = _literal(host, port)
@@ -129,12 +132,13 @@ def _find_lookup(host: str, port: int) -> _Lookup:
     if lookup is None or lookup.is_over:
         lookup = _Lookup(host, port)
         lookup.start()
-        _lookups[key] = lookup  # last: no call may wait for a lookup that a signal handler kept from starting
+        # Store it only after the start: no call may wait for a lookup that a signal handler kept from starting.
+        _lookups[key] = lookup
     return lookup
 
 
 def _literal(host: str, port: int) -> Sequence[AddressInfo]:
-    """The address, if the host is one. Empty for a name."""
+    """Return the address if `host` is an IP address, and nothing if it is a name."""
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, host)

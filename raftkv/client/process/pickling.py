@@ -1,7 +1,8 @@
-"""How clients, and what they make, reach other processes by pickle: as arguments of a spawned worker, for example.
+"""Pickling of clients and recipes, for example as the arguments of a spawned worker.
 
-Connections, sessions and leases stay in their process. So the other one gets a new object, made with the same
-arguments, that holds nothing. Leases, claims and the like cannot be made again, so they are refused.
+Connections, sessions and leases stay in their process. So the other process gets a new object, which is constructed
+with the same arguments and holds nothing. Leases, claims and the like cannot be constructed again, so pickling them
+fails.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, NoReturn, Self
@@ -11,11 +12,11 @@ from raftkv.errors import InvalidRequest
 
 
 class Remade:
-    """Pickled as its class and the arguments that it was made with."""
+    """An object that is pickled as its class and the arguments of its constructor."""
 
     _made_with: tuple[tuple[Any, ...], dict[str, Any]]
 
-    if not TYPE_CHECKING:  # type checkers and editors show the arguments of __init__
+    if not TYPE_CHECKING:  # hidden, so that type checkers and editors show the arguments of __init__
 
         def __new__(cls, *args: Any, **options: Any) -> Self:
             made = object.__new__(cls)
@@ -33,11 +34,11 @@ def _make(cls: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any
 
 
 def check_login(login: tuple[str, str] | None, args: tuple[Any, ...], options: dict[str, Any]) -> None:
-    """Raise InvalidRequest if a password would be pickled for anything else than a new process.
+    """Raise InvalidRequest if a password would be pickled for any purpose other than starting a process.
 
-    Its start sends the pickle through a pipe. Other pickles may be stored, or sent in clear.
+    multiprocessing sends that pickle through a pipe. Other pickles may be stored, or sent unencrypted.
     """
-    # A subclass can take the password under any name. One from the environment is not in the pickle.
+    # A subclass can take the password under any name. A password from the environment is not in the pickle.
     password = login[1] if login else ""
     is_argument = any(isinstance(value, str) and value == password for value in (*args, *options.values()))
     if not (options.get("password") or (password and is_argument)):
@@ -52,7 +53,7 @@ def check_login(login: tuple[str, str] | None, args: tuple[Any, ...], options: d
 
 
 def refuse_pickle(self: Any) -> NoReturn:
-    """For `__reduce__` of what belongs to its process. Raises InvalidRequest."""
+    """The `__reduce__` of objects that cannot leave their process. Raises InvalidRequest."""
     raise InvalidRequest(
         f"a {type(self).__name__} belongs to its process and cannot be pickled: pass the client, or what made it, and "
         "acquire another one there"

@@ -1,7 +1,4 @@
-"""What a notebook, a debugger or a log shows for recipes and for what they hold: their `__repr__`.
-
-It sends no request.
-"""
+"""The `__repr__` of recipes and of what they hold, for notebooks, debuggers and logs. It sends no request."""
 
 from typing import Any
 
@@ -9,19 +6,19 @@ from raftkv.errors import RaftKVError
 
 
 def shown(thing: Any) -> str:
-    """`<Lock 'merge': held, token 41, 8.2 s left>`."""
+    """Return a text such as `<Lock 'merge': held, token 41, 8.2 s left>`."""
     made_with: tuple[Any, ...] = getattr(thing, "_made_with", ((), {}))[0]
     try:
         name = made_with[1] if len(made_with) > 1 else thing.id
         state = ", ".join(_state(thing))
-    except (RaftKVError, AttributeError):  # as of a lease that is not granted yet
+    except (RaftKVError, AttributeError):  # for example, a lease that is not granted yet has no id
         return f"<{type(thing).__name__}>"
     text = f"{type(thing).__name__} {(name.decode(errors='replace') if isinstance(name, bytes) else name)!r}"
     return f"<{text}: {state}>" if state else f"<{text}>"
 
 
 def _state(thing: Any) -> list[str]:
-    """Whether it is held, and for how long certainly. Empty for what nobody holds, such as a queue."""
+    """Describe whether the object is held, and for how long at least. Empty if it cannot be held, like a queue."""
     is_held = getattr(thing, "held", None)
     if is_held is False:
         return ["not held"]

@@ -1,8 +1,8 @@
-"""A lock for `with` that stays free when a signal handler raises an exception: at Ctrl-C, an alarm or a time limit.
+"""A lock that `with` does not leave held when a signal handler raises an exception (Ctrl-C, an alarm, a time limit).
 
-Python 3.14 runs signal handlers between `__enter__` of a C type and the block of its `with`. An exception there skips
-`__exit__`, and the lock would stay taken (python/cpython#148874). It runs none between a return from `__enter__` in
-Python and the block. Earlier versions need none of this.
+Python 3.14 runs signal handlers between the `__enter__` of a C type and the body of the `with`. An exception there
+skips `__exit__`, so the lock would stay held (python/cpython#148874). No handler runs between the return from an
+`__enter__` written in Python and the body. Earlier versions do not have the problem.
 """
 
 import sys
@@ -11,9 +11,9 @@ from _thread import RLock
 if sys.version_info >= (3, 14):
 
     class SignalSafeLock(RLock):
-        """Reentrant, as a signal handler may make calls of its own.
+        """A reentrant lock, because a signal handler may make calls of its own.
 
-        `__exit__` has to be that of C, which no handler can interrupt.
+        `__exit__` must remain the C implementation, which no handler can interrupt.
         """
 
         def __enter__(self) -> bool:

@@ -1,15 +1,13 @@
 """Connections on blocking sockets, and the pool that lends them to calls.
 
-A pool has a few connections per address. One is borrowed for each attempt, checked before it is used again, and
-replaced after a lifetime. Lifetimes are randomised, so that clients that started together do not reconnect together.
-Every wait has a deadline, as a reading of time.monotonic().
+The pool has a few places per address, each for one connection. A call borrows a place for each attempt. A connection is
+checked before reuse, and replaced after a lifetime that is randomised, so that clients do not all reconnect together.
+While all places are borrowed, threads get them in FIFO order. A running thread may overtake the waiters for OVERTAKE_S,
+which saves a thread switch per call. Every wait has a deadline, by time.monotonic().
 
-An exception can come out of a signal handler between any two steps, so nothing is counted up and down. Each place for a
-connection refers to the call that uses it, and is free as soon as that call is over, whether the call has given it back
-or not. A connection knows by itself if an answer is still due on it; then it is replaced.
-
-While all places are borrowed, threads get them in the order in which they began to wait. A thread that is running
-may overtake them for OVERTAKE_S, which saves a switch of threads for each call.
+A signal handler can raise an exception between any two steps, so the pool keeps no counters. Each place refers to the
+call that uses it, and is free as soon as that call is over, even if it was never given back. A connection on which an
+answer is still outstanding is replaced.
 """
 
 import _socket
@@ -35,9 +33,9 @@ from raftkv.wire.commands import Answer, Command
 
 
 def open_socket(address: str, deadline: float, tls: TlsConnector | None = None) -> socket.socket:
-    """A connected socket, encrypted if `tls` is given. Names are resolved at every call. Raises OSError.
+    """Return a connected socket, encrypted if `tls` is given. The name is resolved at every call. Raises OSError.
 
-    The addresses of a name share the time, so that one that swallows packets leaves some for the next.
+    The addresses of a name share the time, so that an address that drops packets leaves time for the next.
     """
     host, port = split_address(address)
     failure: OSError = OSError(f"{host} has no address")
@@ -67,7 +65,10 @@ def open_socket(address: str, deadline: float, tls: TlsConnector | None = None) 
 
 
 def remaining_s(deadline: float) -> float | None:
-    """For settimeout, where 0 means non-blocking and None means no limit. Raises TimeoutError."""
+    """Return the time left, for `settimeout`, or None for no limit.
+
+    Raises TimeoutError if no time is left, because a timeout of 0 would make the socket non-blocking.
+    """
     left_s = deadline - monotonic()
     if left_s <= 0:
         raise TimeoutError
@@ -83,7 +84,7 @@ class ConnectionLost(Exception):
 
 
 class BlockingConnection:
-    """A greeted connection to one member."""
+    """A connection to one member. `open` returns it with the handshake done."""
 
     __slots__ = ("_is_encrypted", "_socket", "address", "is_idle", "opened_at", "received_at", "retire_at", "wire")
 
@@ -94,7 +95,7 @@ class BlockingConnection:
         self.received_at = monotonic()
         self.retire_at = float("inf")
         self.is_idle = False
-        """It is open, and no answer is due on it: it can be used for the next request."""
+        """Whether the connection can take the next request: it is open, and no answer is outstanding."""
         self._socket = sock
         self._is_encrypted = hasattr(sock, "getpeercert")  # an SSLSocket, recognised without importing ssl
 
@@ -108,7 +109,7 @@ class BlockingConnection:
         *,
         tls: TlsConnector | None = None,
     ) -> "BlockingConnection":
-        """Connect, exchange greetings, and log in, for which `login_deadline` holds.
+        """Connect, do the handshake, and log in. The login may take until `login_deadline`.
 
         Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
         """
@@ -152,8 +153,9 @@ class BlockingConnection:
         if self._is_encrypted or deadline <= monotonic():
             self._send(data, deadline)
             return request_id
-        # The socket nearly always has room. Waiting for that first would take two more system calls.
-        if self._socket.gettimeout() != 0.0:  # `is_open` leaves it so
+        # Try a non-blocking send first. The socket nearly always has room, and waiting would take two more system
+        # calls.
+        if self._socket.gettimeout() != 0.0:  # `is_open` has usually made it non-blocking already
             self._socket.settimeout(0.0)
         try:
             sent = self._socket.send(data)
@@ -195,18 +197,19 @@ class BlockingConnection:
         return self.wire.receive(data)
 
     def ping(self, deadline: float) -> None:
-        """Any answer updates `received_at`. Raises OSError."""
+        """Send a ping. Its answer, like any other, updates `received_at`. Raises OSError."""
         self._send(self.wire.ping(max(0.0, deadline - monotonic())), deadline)
 
     def is_open(self) -> bool:
-        """Whether the member has not closed it, as far as the socket knows.
+        """Whether the connection is still open, as far as the socket knows.
 
         Takes two system calls and does not wait.
         """
         try:
             self._socket.settimeout(0.0)
-            # On the plain socket, because TLS has no MSG_PEEK. With TLS, a close is announced by data, so unexpected
-            # data means closed. eventlet replaces `socket.socket` by a class that its sockets for TLS are not based on.
+            # Peek at the plain socket, because TLS has no MSG_PEEK. TLS announces a close with data, so unexpected data
+            # means that it is closed. eventlet replaces `socket.socket` with a class that its TLS sockets do not
+            # inherit from.
             plain = _socket.socket if isinstance(self._socket, _socket.socket) else socket.socket
             seen = plain.recv(self._socket, 1, socket.MSG_PEEK)
             return bool(seen) and not self._is_encrypted
@@ -216,7 +219,7 @@ class BlockingConnection:
             return False
 
     def is_alive(self, deadline: float) -> bool:
-        """Whether it answers a ping in time. After a long idle time a connection may be half open."""
+        """Whether the member answers a ping in time. After a long idle time a connection may be half open."""
         self.is_idle = False
         try:
             self.ping(deadline)
@@ -229,7 +232,7 @@ class BlockingConnection:
     def interrupt(self) -> None:
         """End the connection and wake a thread that waits on it."""
         try:
-            # On the plain socket: SSLSocket.shutdown would remove the TLS state that the waiting thread uses.
+            # Shut down the plain socket: SSLSocket.shutdown would remove the TLS state that the waiting thread uses.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
         except OSError:
             pass  # the member closed it first
@@ -246,13 +249,13 @@ class BlockingConnection:
 STACK_FRAMES_MAX: Final = 12
 OVERTAKE_S: Final = 0.05
 RECHECK_S: Final = 0.5
-"""A waiting thread looks again after this time: a call that was interrupted may not have woken it."""
+"""A waiting thread checks again after this time, because an interrupted call may have failed to wake it."""
 
 
 class Borrower:
-    """A call, as the owner of what it uses.
+    """A call, as the owner of the places that it borrows.
 
-    Everything is free again when it sets `is_over`, or when nothing refers to it any more.
+    The places are free again as soon as `is_over` is set, or the borrower is garbage collected.
     """
 
     __slots__ = ("__weakref__", "is_over")
@@ -262,14 +265,14 @@ class Borrower:
 
 
 class Place:
-    """Room for one connection to an address."""
+    """A slot of the pool, which holds at most one connection to an address."""
 
     __slots__ = ("borrower", "connection", "is_new", "since", "thread_id")
 
     def __init__(self) -> None:
         self.connection: BlockingConnection | None = None
         self.is_new = False
-        """The connection was opened for this attempt."""
+        """Whether the connection was opened for the current attempt."""
         self.borrower: ref[Borrower] | None = None
         self.since = 0.0
         self.thread_id = 0
@@ -281,12 +284,12 @@ class Place:
 
     @property
     def is_ready(self) -> bool:
-        """It has a connection that can be used again."""
+        """Whether the place has a connection that can be reused."""
         return self.connection is not None and self.connection.is_idle
 
 
 class Waiter:
-    """A call that waits for a place. Like a place, it counts only as long as its borrower runs."""
+    """A call that waits for a place. The pool ignores it once its borrower is over."""
 
     __slots__ = ("address", "borrower", "since", "thread_id", "woken")
 
@@ -299,7 +302,7 @@ class Waiter:
 
 
 class Pool:
-    """Thread-safe. `new_wire` creates the protocol state of a new connection for a session."""
+    """A thread-safe pool of connections. `new_wire` creates the protocol state of a new connection for a session."""
 
     def __init__(
         self,
@@ -314,18 +317,18 @@ class Pool:
         self._new_wire = new_wire
         self._connections_max = connections_max
         self._clock = clock
-        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
+        # Use `with` on the lock itself: `with` on a Condition can be interrupted between acquiring and releasing.
         self._lock = SignalSafeLock()
         self._places: dict[str, list[Place]] = {}
         self._waiters: dict[Waiter, None] = {}  # the oldest first
         self._closed = False
 
     def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> Place | None:
-        """As `borrow`, but only with a connection that was used a moment ago. None: there is none that works."""
+        """The fast path of `borrow`: take a place whose connection was used recently. Returns None if there is none."""
         now = self._clock()
         with self._lock:
             if self._waiters and self._has_overdue_waiter():
-                return None  # `borrow` keeps the order
+                return None  # do not overtake any longer: `borrow` serves the waiters in order
             for place in self._places.get(address, ()):
                 connection = place.connection
                 if (
@@ -334,10 +337,10 @@ class Pool:
                     and connection.wire.session is session
                     and now < connection.retire_at
                     and now <= connection.received_at + self._options.idle_s
-                    and place.borrower is None  # `borrow` also finds those that were not given back
+                    and place.borrower is None  # only `borrow` also finds places that were not given back
                 ):
                     place.since, place.thread_id = now, get_ident()
-                    place.borrower = ref(borrower)  # from here on it is taken
+                    place.borrower = ref(borrower)  # this assignment takes the place
                     break
             else:
                 return None
@@ -356,11 +359,11 @@ class Pool:
         connect_timeout_s: float,
         deadline: float,
     ) -> Place:
-        """A place with a connection that works as far as the client can tell, until `give_back` or the end of the
-        borrower.
+        """Borrow a place with a connection that works, as far as the client can tell.
 
-        Raises Unreachable, ClusterMismatch or ProtocolError when none can be opened, DeadlineExceeded when all stayed
-        borrowed until the deadline, ClientClosed.
+        The place stays borrowed until `give_back`, or until the borrower is over. Raises Unreachable, ClusterMismatch
+        or ProtocolError if no connection can be opened, DeadlineExceeded if all places stayed borrowed until the
+        deadline, and ClientClosed.
         """
         place = self._take(borrower, address, deadline)
         try:
@@ -370,7 +373,7 @@ class Pool:
                 if connection is not None:
                     connection.close()
                 place.connection = self._open(address, session, connect_timeout_s, deadline)
-                if self._closed:  # meanwhile
+                if self._closed:  # the pool was closed while the connection was being opened
                     raise ClientClosed()
         except BaseException:
             if place.connection is not None:
@@ -380,7 +383,7 @@ class Pool:
         return place
 
     def give_back(self, place: Place) -> None:
-        """The borrower does not need it any more. The connection is closed if it cannot be used again."""
+        """Return a place to the pool. Its connection is closed if it cannot be reused."""
         with self._lock:
             connection = place.connection
             if connection is not None and (self._closed or not connection.is_idle):
@@ -422,7 +425,7 @@ class Pool:
         return [place for places in self._places.values() for place in places]
 
     def _take(self, borrower: Borrower, address: str, deadline: float) -> Place:
-        """Take one of the address's places, if possible with a connection."""
+        """Wait for a free place for the address and take it. A place with a reusable connection is preferred."""
         with self._lock:
             places = self._places.setdefault(address, [])
             waiter = None
@@ -439,7 +442,7 @@ class Pool:
                     if free and (waiter is None or waiter in self._next_waiters(address)):
                         place = ([place for place in free if place.is_ready] or free)[0]
                         place.since, place.thread_id = self._clock(), get_ident()
-                        place.borrower = ref(borrower)  # from here on it is taken
+                        place.borrower = ref(borrower)  # this assignment takes the place
                         return place
                     remaining_s = deadline - self._clock()
                     if remaining_s <= 0:
@@ -449,7 +452,7 @@ class Pool:
             finally:
                 if waiter is not None:
                     self._waiters.pop(waiter, None)
-                    self._wake()  # it may leave a place that was kept for it
+                    self._wake()  # a place that was reserved for this waiter may now go to the next
 
     def _has_overdue_waiter(self) -> bool:
         oldest = next(iter(self._waiters), None)
@@ -461,9 +464,9 @@ class Pool:
         return waiter
 
     def _next_waiters(self, address: str) -> list[Waiter]:
-        """The waiters for which the address has a place now."""
+        """Return the oldest waiters for the address, as many as there are free places."""
         room = self._connections_max - sum(not place.is_free for place in self._places[address])
-        # Threads are counted, not calls: the call of a signal handler must not wait for the call that it interrupts.
+        # Count threads, not calls: a call from a signal handler must not wait for the call that it interrupted.
         threads: set[int] = set()
         found = []
         for waiter in list(self._waiters) if room else ():
@@ -495,6 +498,7 @@ class Pool:
         return connection
 
     def _is_fit(self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float) -> bool:
+        """Whether the connection can be reused for this session. After a long idle time it has to answer a ping."""
         now = self._clock()
         if (
             not connection.is_idle
@@ -516,7 +520,7 @@ class Pool:
 
 
 def _stack(thread_id: int) -> str:
-    """Where a thread is, innermost call first. Importing the traceback module would take 1 ms."""
+    """Format the stack of a thread, innermost call first. Avoids the traceback module, whose import takes 1 ms."""
     frame = sys._current_frames().get(thread_id)
     lines: list[str] = []
     while frame is not None and len(lines) < STACK_FRAMES_MAX:

@@ -1,15 +1,14 @@
-"""Carries out the calls of the native engine for threads: retry.py decides, a pool connects, this file acts.
+"""Runs the calls of the native engine for threads. retry.py decides what to try next, and a pool has the connections.
 
-While the leader works, a call is sent to it at once, and a Retry is created only when something fails. Nothing here
-imports asyncio or anything else that the command line would wait for.
+While the leader works, a call is sent to it at once, without a Retry. This module imports neither asyncio nor anything
+else that would slow the start of the command line.
 
-Thread-safe. One lock protects the sessions and the cluster view; it is never held while waiting for a socket. Threads
-have connections of their own and share the session, so writes of all threads are done exactly once. A forked child
-starts with new connections and a new session.
+It is thread-safe. One lock protects the sessions and the cluster view, and is never held while waiting for a socket.
+Threads use separate connections but share the session, so the writes of all threads are applied exactly once. A forked
+child starts with new connections and a new session.
 
-An exception can come out of a signal handler at any point: an alarm, a time limit, Ctrl-C. So a call owns its
-connection and its sequence only for as long as it runs (`Borrower`), and what it could not give back is free again for
-the next call.
+A signal handler can raise an exception at any point (an alarm, a time limit, Ctrl-C). So a call owns its connection and
+its sequence number only while it runs (`Borrower`). Whatever it failed to give back is free for the next call.
 """
 
 import threading
@@ -69,7 +68,7 @@ T = TypeVar("T")
 
 
 class Dispatcher(Protocol):
-    """What carries out the calls of an engine for threads. NativeDispatcher describes the members."""
+    """Runs the calls of an engine for threads. NativeDispatcher documents the methods."""
 
     @property
     def lock(self) -> ContextManager[object]: ...
@@ -84,7 +83,10 @@ class Dispatcher(Protocol):
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that is written for both clients to its end. For this one, each of its waits blocks."""
+    """Run a coroutine that is written for both clients, without an event loop.
+
+    Its waits block instead of suspending.
+    """
     try:
         coroutine.send(None)
     except StopIteration as done:
@@ -95,7 +97,10 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class BlockingCall(Borrower):
-    """A call, its place in the session if it is a write, and its Retry once something has failed or has to connect."""
+    """One call.
+
+    A write also has a session and a sequence number. The Retry is created once the call fails or has to connect.
+    """
 
     __slots__ = ("attempt_timeout_s", "deadline", "kind", "retry", "sequence", "session", "started_at")
 
@@ -111,7 +116,7 @@ class BlockingCall(Borrower):
 
 
 class NativeDispatcher:
-    """All calls of one blocking client, from any thread."""
+    """Runs all calls of one blocking client, from any thread."""
 
     def __init__(
         self,
@@ -122,24 +127,28 @@ class NativeDispatcher:
         window: int = WINDOW,
         lock: SignalSafeLock | None = None,
     ) -> None:
-        """`window`: how many writes can be under way. `lock`: that of another dispatcher with the same cluster view."""
+        """`window` is the maximum number of writes in flight.
+
+        Dispatchers that share a cluster view must share `lock`.
+        """
         self.cluster_view = cluster_view
         self._options = options
         self._connections_max = connections_max
         self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
-        """Of calls without a `timeout`."""
+        """The attempt timeout of calls without a `timeout`."""
         self._sessions = ClientSessions(draw_session_id, window=window) if options.session else None
         self._closed = False
         self._start_process(lock or SignalSafeLock())
         after_fork.add(self)
 
     def _start_process(self, lock: SignalSafeLock) -> None:
-        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
+        """Create the state that belongs to one process: at the start, and again in a forked child."""
+        # Use `with` on the lock itself: `with` on a Condition can be interrupted between acquiring and releasing.
         self._lock = lock
         self._write_ended = threading.Condition(self._lock)
         self._is_waited_for = False
-        """A write has had to wait for the end of others, so from now on they tell it."""
-        self._writes: list[ref[BlockingCall]] = []  # in flight, and perhaps some that are over
+        """Whether a write has ever had to wait for the window. Only then do calls notify `_write_ended` as they end."""
+        self._writes: list[ref[BlockingCall]] = []  # the writes in flight, and perhaps some that are over
         self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
         self._leader = ""
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
@@ -181,7 +190,7 @@ class NativeDispatcher:
                     self._write_ended.notify()
 
     def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
-        """Like call, but only to this address. `kind` is STALE_READ or LONG_READ."""
+        """Like `call`, but send it only to this address. `kind` is STALE_READ or LONG_READ."""
         now = monotonic()
         check_number(timeout_s)
         timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
@@ -201,7 +210,7 @@ class NativeDispatcher:
         return self._lock
 
     def check_open(self) -> None:
-        """Call it before something starts that `close` has to end. Raises ClientClosed."""
+        """Raise ClientClosed if the client is closed. Call this before starting anything that `close` has to end."""
         if self._closed:
             raise ClientClosed()
 
@@ -215,7 +224,7 @@ class NativeDispatcher:
     # One call.
 
     def _assign_sequence(self, call: BlockingCall, command: Command, timeout_s: float) -> None:
-        """Give the write its sequence as soon as the session's window has room."""
+        """Give the write a sequence number. Waits until the session's window has room."""
         sessions = self._sessions
         assert sessions is not None, "a WRITE is a write under a session"
         with self._lock:
@@ -234,7 +243,9 @@ class NativeDispatcher:
                         if 0 < write.sequence < ack_below and write.session is session:
                             ack_below = write.sequence
                 self._writes, session.ack_below = writes, ack_below
-                call.sequence = session.next_sequence  # at least: a signal handler that writes must not acknowledge it
+                # Reserve the number first: a write from a signal handler that runs during `open` must not acknowledge
+                # it.
+                call.sequence = session.next_sequence
                 call.sequence = command[1] = session.open(now)
                 if call.sequence:
                     return
@@ -244,7 +255,8 @@ class NativeDispatcher:
                     raise window_full_error(timeout_s, session.window)
                 if self._is_waited_for:
                     self._write_ended.wait(min(call.deadline - now, RECHECK_S))
-                self._is_waited_for = True  # then it looks again: a write may have ended without telling it
+                # The first time, check again without waiting: a write may have ended before this flag was set.
+                self._is_waited_for = True
 
     def _new_retry(self, call: BlockingCall) -> Retry:
         return Retry(
@@ -255,7 +267,7 @@ class NativeDispatcher:
         )
 
     def _retry_of(self, call: BlockingCall, address: str, attempt_deadline: float) -> Retry:
-        """The call's Retry. It is created here if the first attempt was sent to the leader at once."""
+        """Return the call's Retry, and create it if the first attempt was sent straight to the leader."""
         if call.retry is None:
             self._leader = ""
             call.retry = self._new_retry(call)
@@ -284,7 +296,7 @@ class NativeDispatcher:
             decision = outcome
 
     def _attempt(self, call: BlockingCall, retry: Retry, send: Send, command: Command) -> Answer | Decision:
-        """One attempt. Returns the answer, or the next decision."""
+        """Make one attempt. Returns the answer, or the Retry's next decision."""
         session = call.session if call.kind == WRITE or self._sessions is None else self._sessions.current
         try:
             place = self._pool.borrow(
@@ -343,6 +355,7 @@ class NativeDispatcher:
             answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
             outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
         except (KeyTooLarge, ValueTooLarge, RequestTooLarge):
+            # A connection that is older than the call may have outdated limits, so the call gets a new connection.
             if connection.opened_at >= call.started_at or not connection.wire.may_fit_now(command):
                 raise
             connection.close()
@@ -371,9 +384,9 @@ class NativeDispatcher:
         begun_at: float,
         attempt_deadline: float,
     ) -> Answer | Decision:
-        """The answer, or the next decision when none arrives.
+        """Ping the member and keep waiting. Returns the answer, or the Retry's next decision if none arrives.
 
-        It is called half-way through the attempt, when the member is pinged.
+        Called when half of the attempt has passed without an answer. The ping tells a slow member from a failed one.
         """
         middle = (begun_at + attempt_deadline) / 2
         while True:
@@ -404,7 +417,7 @@ class NativeDispatcher:
         is_stale_login = self._options.login is not None and error.code in STALE_LOGINS
         if is_stale_login:
             connection.close()
-            self._pool.drop_idle()  # their logins are as old
+            self._pool.drop_idle()  # the logins of the idle connections are stale, too
         with self._lock:
             retry = self._retry_of(call, connection.address, attempt_deadline)
             if is_stale_login:
@@ -414,7 +427,7 @@ class NativeDispatcher:
             return retry.on_refused(monotonic(), error)
 
     def on_forked(self) -> None:
-        """In a child of os.fork: the sequences and sockets belong to the parent."""
+        """In a forked child: start with a new session and new connections. The old ones belong to the parent."""
         self._pool.abandon()
         if self._sessions is not None:
             self._sessions.renew()

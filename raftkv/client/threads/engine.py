@@ -1,7 +1,7 @@
-"""The native engine for threads, and the base that it shares with the other engines for threads.
+"""The native engine for threads, and the base class of all engines for threads.
 
-An engine has a dispatcher for calls, watches, and a renewer of leases. The base keeps track of them and closes them in
-order. A subclass says which parts they are. client/engine.py describes the methods.
+An engine has a dispatcher for calls, watches, and a lease renewer. The base class keeps track of these parts and closes
+them in order; a subclass supplies them. client/engine.py documents the methods.
 """
 
 from _weakref import ref  # `weakref` would be one more import for the command line
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftkv.client.threads.watch import Watch
 
     class ClosingRenewer(Renewer, Protocol):
-        """A renewer, as its engine knows it."""
+        """A lease renewer, with what its engine needs to replace and close it."""
 
         @property
         def is_of_another_process(self) -> bool:
@@ -34,22 +34,25 @@ if TYPE_CHECKING:
 
 D = TypeVar("D", bound=Dispatcher)
 
-WAITS_MAX: Final = 512  # threads of one client that wait at one member at the same time
+WAITS_MAX: Final = 512  # how many threads of one client can wait at one member at the same time
 
 
 class BaseEngine(ABC, Generic[D]):
-    """An engine for all threads. What `close` has to end starts under the dispatcher's lock, while that is open."""
+    """An engine that all threads can share.
+
+    Anything that `close` has to end is started under the dispatcher's lock, after a check that the dispatcher is open.
+    """
 
     def __init__(self, cluster_view: ClusterView, options: Options, dispatcher: D) -> None:
         self.options = options
         self.cluster_view = cluster_view
         self._dispatcher = dispatcher
         self._renewer: ClosingRenewer | None = None
-        self._watches: set[ref[Watch]] = set()  # one that its program has dropped ends
+        self._watches: set[ref[Watch]] = set()  # weak, so that a watch ends when the program drops it
 
     @abstractmethod
     def _new_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
-        """A watch that calls `_forget_watch` when it ends."""
+        """Create a watch that calls `_forget_watch` when it ends."""
 
     @abstractmethod
     def _new_renewer(self) -> "ClosingRenewer": ...
@@ -99,7 +102,7 @@ class BaseEngine(ABC, Generic[D]):
         return hash_password(password)
 
     def check_loop(self) -> None:
-        """It needs no event loop, and works in each."""
+        """Do nothing: a blocking engine needs no event loop, and works inside any."""
 
     def close(self, idle_leases: Sequence[int]) -> None:
         self._dispatcher.close()  # first: afterwards no call, watch or lease can start
@@ -134,8 +137,9 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         return dispatcher.call
 
     def wait(self, command: Command, timeout_s: float | None) -> Answer:
-        # A wait holds a connection, perhaps for hours, and the call that ends the waiting needs one, too.
-        with self._dispatcher.lock:  # two threads may come at the same time
+        # Waits have their own pool. A wait holds a connection, perhaps for hours, and must not starve the write that
+        # would end it.
+        with self._dispatcher.lock:  # two threads must not both create the dispatcher
             self._dispatcher.check_open()
             if self._waits is None:
                 self._waits = _new_second_dispatcher(self.cluster_view, self.options, WAITS_MAX)
@@ -161,14 +165,14 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
 
 
 def lease_dispatchers(client_view: ClusterView, options: Options) -> Callable[[], NativeDispatcher]:
-    """What makes the dispatchers that renew a client's leases, also in its lease process."""
+    """Return a picklable factory of the dispatchers that renew leases, in the thread or the lease process."""
     from functools import partial
 
     return partial(_new_second_dispatcher, _copy_of(client_view), options, 1)
 
 
 def _new_second_dispatcher(known: ClusterView, options: Options, connections_max: int) -> NativeDispatcher:
-    """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
+    """Create a dispatcher with its own connections, for requests that must not compete with ordinary calls."""
     return NativeDispatcher(_copy_of(known), options._replace(session=False), connections_max)
 
 

@@ -13,14 +13,15 @@ class LaneLock:
         self._lock = threading.RLock()
 
     def run(self, call: Callable[[], T], timeout_s: float) -> T | None:
-        """The result of `call`, which runs under the lock. None if the lock was not free within the timeout."""
+        """Run `call` under the lock and return its result. Returns None if the lock was not acquired in time."""
         try:
             if not self._lock.acquire(timeout=min(max(timeout_s, 0.0), threading.TIMEOUT_MAX)):
                 return None
             return call()
         finally:
-            # After an exception out of a signal handler, only the lock knows whether this thread has acquired it.
-            try:  # `suppress` runs Python code first, which another handler could interrupt
+            # Always try to release: after an exception from a signal handler, only the lock knows whether it was
+            # acquired.
+            try:  # not `suppress`: it runs Python code first, which another signal handler could interrupt
                 self._lock.release()
             except RuntimeError:
                 pass

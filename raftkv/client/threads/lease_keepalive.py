@@ -1,10 +1,10 @@
-"""Renews the leases of a client, blocking or asyncio, from a thread; lease_schedule.py decides when.
+"""Renews the leases of a blocking or asyncio client from a thread. lease_schedule.py decides when.
 
-Kept leases tell their holders about it by `Event`s. aio/lease_keepalive.py has those for asyncio.
+`Event`s tell the holder of a lease that it is at risk or lost; aio/lease_keepalive.py has the events for asyncio.
 
-The thread has a connection of its own, so that renewals do not wait behind other calls. Each request ends before the
-next moment at which one of its leases has to be reported at risk or lost. With the option `lease_process`, a second
-process renews what the thread leaves overdue (lease_process.py).
+The thread has its own connection, so that renewals do not wait behind other calls. Each request times out before the
+next moment at which one of its leases has to be reported as at risk or lost. With the option `lease_process`, a second
+process renews the leases that the thread has not renewed in time (lease_process.py).
 """
 
 import threading
@@ -31,47 +31,52 @@ if TYPE_CHECKING:
     from raftkv.client.threads.lease_process import LeaseProcess
 
 ANY_FAILURE: Final = (BaseException,)
-"""What may end a call."""
-REVOKE_S: Final = 1.0  # for all leases of a client that is closed, and for one attempt in the background
-REVOKE_S_MIN: Final = 0.2  # a renewal can wait for so long
+"""The exceptions that can end a call."""
+# The time limit for revoking all leases of a closing client, and for one attempt to revoke in the background.
+REVOKE_S: Final = 1.0
+REVOKE_S_MIN: Final = 0.2  # the shortest attempt to revoke; it can delay a renewal by this much
 REVOKE_PAUSE_S: Final = 0.25
-REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after such an outage, dropped leases are left to expire
+REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after an outage this long, dropped leases are left to expire
 PAUSED_LOOK_S: Final = 0.2
-IDLE_LOOK_S: Final = 5.0  # without leases: whether the client still exists
+IDLE_LOOK_S: Final = 5.0  # how often a thread without leases checks whether its client still exists
 
 clock: Final = lease_clock
-_now: Final = MACHINE.lease_clock  # a thread of an earlier test must not see the virtual time of a later one
+# The real clock: a thread left over from an earlier test must not see the virtual time of a later test.
+_now: Final = MACHINE.lease_clock
 
 
 class Event(threading.Event):
-    """Reports on something that belongs to one process. It counts as set in forked children, which do not own that."""
+    """An event about something that one process owns, such as the loss of a lease.
+
+    It counts as set in a forked child, which is not the owner.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        # An interrupted `wait` must not keep the thread that renews all leases from setting it.
+        # An interrupted `wait` must not leave the lock held: the thread that renews all leases would block in `set`.
         self._cond = threading.Condition(SignalSafeLock())
         self.is_due: Callable[[float], bool] | None = None
-        """Whether it counts as set at this time. While the process could not run, nobody could set it."""
+        """Whether the event counts as set at a given time, since no thread can set it while the process is stalled."""
         self.was_seen_set = False
         """Whether `is_set` or `wait` has returned True."""
         self.adopt()
 
     def adopt(self) -> None:
-        """From now on it belongs to this process."""
+        """Make this process the owner."""
         self._generation = fork.generation
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is a forked child of the process that it belongs to."""
+        """Whether this process is a forked child of the owner."""
         return fork.generation != self._generation
 
     def check_owner(self, what: str) -> None:
-        """Raise NotHeld in a forked child. `what` names what it reports on."""
+        """Raise NotHeld in a forked child. `what` names the owned object in the error message."""
         if self.is_inherited:
             raise fork.inherited_error(what)
 
     def is_set(self) -> bool:
-        is_inherited = fork.generation != self._generation  # without a call: each lock asks several times
+        is_inherited = fork.generation != self._generation  # inlined, because each lock checks this several times
         if is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
             self.was_seen_set = True
             return True
@@ -85,14 +90,14 @@ class Event(threading.Event):
 
 
 class Owner:
-    """The engine whose leases are renewed. The renewer does not keep it from being collected."""
+    """A weak reference to the engine whose leases are renewed, so that the renewer does not keep the engine alive."""
 
     def __init__(self, engine: object) -> None:
         self._engine = ref(engine)
 
     @property
     def is_gone(self) -> bool:
-        """Whether no lease can be added any more."""
+        """Whether the client is gone, so that no more leases can be added."""
         return self._engine() is None
 
     def is_paused(self, on_resumed: Callable[[], None]) -> bool:
@@ -110,7 +115,10 @@ class LeaseRenewer:
         new_dispatcher: Callable[[], Dispatcher],
         client_view: "ClusterView | None" = None,
     ) -> None:
-        """`new_dispatcher` can be pickled. `client_view`: what the client's other connections know of the members."""
+        """`new_dispatcher` must be picklable.
+
+        `client_view` is what the client's other connections know of the members.
+        """
         self._owner = owner
         self._timeout_s = options.timeout_s
         self.new_dispatcher = new_dispatcher
@@ -119,7 +127,8 @@ class LeaseRenewer:
         self._schedule = RenewalSchedule()
         self._stalls = Stalls()
         self._lock = SignalSafeLock()
-        # Released to wake the thread. Unlike a Condition, that waits for nothing, so the garbage collector can do it.
+        # Released to wake the thread. Unlike notifying a Condition, that never blocks, so it is safe during garbage
+        # collection.
         self._wake_up = threading.Lock()
         self._dropped: deque[int] = deque()
         self._revokes_at = 0.0
@@ -151,11 +160,12 @@ class LeaseRenewer:
             if self._process is not None:
                 self._process.add(renewal)
             if renewal.renew_at < self._stalls.expected_at:
-                # After a slow grant it is overdue at once, which is not the thread's fault.
+                # After a slow grant the renewal is overdue at once. That must not count as a stall of the thread.
                 self._stalls.expected_at = min(self._stalls.expected_at, max(renewal.renew_at, _now()))
                 self._wake()
         if self._process is not None:
-            self._process.keep_running()  # here, because the thread may not get to run before the lease is due
+            # Start the process here, because the thread may not get to run before the lease is due.
+            self._process.keep_running()
 
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
@@ -163,12 +173,13 @@ class LeaseRenewer:
             with self._lock:
                 self._schedule.remove(renewal)
             if not renewal.lost and _now() >= renewal.valid_until:
-                self._explain([renewal])  # its holder may be the first to run after a stall
+                self._explain([renewal])  # after a stall, the holder may run before the renewing thread does
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease that is not renewed any more, in the background, and again until the cluster answers.
+        """Revoke a lease that is no longer renewed. The thread does so in the background, and retries until it is
+        answered.
 
-        The garbage collector may call it in any thread, also in one that holds locks. So it waits for none.
+        The garbage collector may call this in any thread, even in one that holds locks, so it acquires no lock.
         """
         if not self.is_of_another_process:
             self._dropped.append(lease_id)
@@ -177,7 +188,7 @@ class LeaseRenewer:
     def close(self) -> None:
         """Stop renewing all leases.
 
-        Those whose blocks are still active are reported lost, and revoked unless they are shared.
+        Leases that are still in use are reported as lost, and are revoked unless they are shared.
         """
         if self.is_of_another_process:
             return
@@ -187,7 +198,7 @@ class LeaseRenewer:
             self.thread.join(self._timeout_s)
 
     def revoke_all(self, ends_at: float) -> None:
-        """As `close`, but the connections stay, and the thread is not waited for. Revokes none after `ends_at`."""
+        """Like `close`, but leave the connections open and do not join the thread. Stops revoking at `ends_at`."""
         for lease in self.stop():
             if (left_s := ends_at - monotonic()) <= 0:
                 break
@@ -211,15 +222,15 @@ class LeaseRenewer:
         return held
 
     def disconnect(self) -> None:
-        """Close the connections. That ends a request of the thread."""
+        """Close the connections, which interrupts any request that the thread has in flight."""
         self._dispatcher.close()
 
     def _wake(self) -> None:
-        with suppress(RuntimeError):  # it was woken before, and has not run yet
+        with suppress(RuntimeError):  # the thread was already woken, and has not run yet
             self._wake_up.release()
 
     def _on_resumed(self) -> None:
-        """The owner may block the thread from now on, so it tells the lease process itself."""
+        """Unpause the lease process from the owner's thread, because the owner may now block the renewing thread."""
         if self._process is not None:
             self._process.pause(False)
 
@@ -228,9 +239,9 @@ class LeaseRenewer:
     def _run(self) -> None:
         while not self._closed:
             self._step()
-            # `_closed` last: `stop` empties the schedule, too, and its caller still needs the connection.
+            # Check `_closed` last: `stop` also empties the schedule, and its caller still needs the connection.
             if self._owner.is_gone and not len(self._schedule) and not self._dropped and not self._closed:
-                self.close()  # the program has not closed its client, and cannot do so any more
+                self.close()  # the program has dropped its client without closing it
 
     def _step(self) -> None:
         """Make one request, or wait until one may be due."""
@@ -264,7 +275,7 @@ class LeaseRenewer:
             self._wake_up.acquire(timeout=max(0.0, step_s))
 
     def _free_s(self, now: float) -> float:
-        """For how long the leases need nothing."""
+        """Return the seconds until the thread has to check the leases again."""
         if self._is_paused:
             return PAUSED_LOOK_S
         return min(self._schedule.next_at() - now, LOOK_S if len(self._schedule) else IDLE_LOOK_S)
@@ -273,7 +284,8 @@ class LeaseRenewer:
         sent_at = _now()
         ttls_ms: list[int] | None = None
         self._learn_members()
-        with suppress(RaftKVError):  # any error: it is tried again while there is time; then the lease is reported lost
+        # After any error the renewal is retried while there is time. After that the lease is reported as lost.
+        with suppress(RaftKVError):
             command = requests.keep_alive([renewal.lease_id for renewal in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
         with self._lock:
@@ -288,7 +300,7 @@ class LeaseRenewer:
 
     def _revoke_dropped(self, timeout_s: float) -> None:
         if self._revoke(self._dropped[0], timeout_s):
-            self._dropped.popleft()  # only now: `close` revokes those that are left
+            self._dropped.popleft()  # only now, so that `close` revokes a lease that is still pending
             self._revokes_fail_since = None
             return
         now = _now()
@@ -300,7 +312,7 @@ class LeaseRenewer:
             self._revokes_fail_since = None
 
     def _revoke(self, lease_id: int, timeout_s: float) -> bool:
-        """Returns whether the cluster has answered, so that another attempt would change nothing."""
+        """Try to revoke a lease. Returns whether the cluster has answered, so that a retry would change nothing."""
         self._learn_members()
         try:
             self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, timeout_s)
@@ -309,13 +321,16 @@ class LeaseRenewer:
         return True
 
     def _learn_members(self) -> None:
-        """The client's only endpoint may be down, while its other calls go on at members that it has learnt of."""
+        """Copy what the client knows of the members. Its only endpoint may be down while other members still answer."""
         if self._client_view is not None and isinstance(self._dispatcher, NativeDispatcher):
             with self._dispatcher.lock:
                 self._dispatcher.cluster_view.learn_from(self._client_view)
 
     def _explain(self, renewals: Sequence[Renewal]) -> None:
-        """Log it if one of these leases has run out because of this program. The holder cannot see the cause."""
+        """Log a warning if one of these leases expired because this program was stalled or its event loop was stopped.
+
+        The holder of the lease cannot see that cause.
+        """
         now = _now()
         for renewal in renewals:
             if not renewal.is_over(now):

@@ -1,11 +1,11 @@
-"""The program's side of the option `lease_process`: it starts the lease process, and starts it again if it ends.
+"""The program's side of the option `lease_process`: starts the lease process, and restarts it if it exits.
 
-The thread goes on renewing (lease_keepalive.py). The process renews what the thread leaves overdue, and revokes the
-leases when the program has ended (lease_process_main.py). So nothing is lost while the process starts or after it was
-killed, and a program whose thread can run sends no more renewals than without it.
+The program's thread still renews the leases (lease_keepalive.py). The process renews only overdue leases, and revokes
+the leases when the program has ended (lease_process_main.py). So no lease is lost while the process starts or after it
+was killed, and a program whose thread can run sends no extra renewals.
 
-They share a table of the leases (process/lease_table.py), and two pipes. The process's standard input carries its
-settings, with the password, and closes when the program ends. Its standard error closes when it ends itself.
+The two share a table of leases (process/lease_table.py) and two pipes. The process's stdin carries its settings,
+including the password, and closes when the program ends. Its stderr closes when the process itself exits.
 """
 
 import os
@@ -42,7 +42,7 @@ class LeaseProcess:
             raise ConfigError(f"lease_process cannot make its table of leases: {error}") from None
         self._lock = SignalSafeLock()
         self._pipes: list[int] = []
-        """This side's ends of the standard error and the standard input of the process; empty while there is none."""
+        """The program's ends of the pipes for the process's stderr and stdin. Empty while no process runs."""
         self._last_line = ""
         self._is_starting = False
         self._checks_at = 0.0
@@ -52,25 +52,27 @@ class LeaseProcess:
         fork.after_fork.add(self)
 
     def add(self, renewal: Renewal) -> None:
-        """Have it look after a lease until `renewal.stop_sharing`. One thread at a time may call this."""
+        """Let the process renew a lease until `renewal.stop_sharing`. Only one thread at a time may call this."""
         row = renewal.shared_times = self._table.new_row(renewal.lease_id)
-        row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)  # last: an interrupted caller can withdraw it
+        # Fill the row last, so that an interrupted caller can always withdraw it through `renewal`.
+        row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)
 
     def add_patient(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
-        """Have it renew a lease until `withdraw`, also after an outage of any length, and never revoke it."""
+        """Let the process renew a lease until `withdraw`, even after an outage of any length, and never revoke it."""
         with self._lock:
             row = self._table.new_row(lease_id)
         row.fill(ttl_s, True, valid_until, is_patient=True)
         return row
 
     def pause(self, is_paused: bool) -> None:
-        """Have it renew nothing, or go on."""
+        """Pause or resume the renewals of the process."""
         if not self._closed:
             self._table.pause(is_paused)
 
     def keep_running(self) -> None:
-        """Start the process unless it runs. A failure is logged, and a later call tries again."""
-        if (now := monotonic()) < self._checks_at:  # a loop over one lock needs no system call in each turn
+        """Start the process unless it is running. A failure is logged, and a later call tries again."""
+        # Limit the checks, so that a loop that acquires a lock does not make a system call in each iteration.
+        if (now := monotonic()) < self._checks_at:
             return
         with self._lock:
             if self._closed or self._is_starting:
@@ -82,7 +84,7 @@ class LeaseProcess:
             if self._pipes or now < self._starts_at:
                 self._checks_at = now + CHECK_EVERY_S
                 return
-            # One that ends at once is started less and less often.
+            # Back off exponentially if the process keeps exiting soon after its start.
             has_lasted = now > self._starts_at + RESTART_S_MAX
             self._restart_s = RESTART_S_MIN if has_lasted else min(2 * self._restart_s, RESTART_S_MAX)
             try:
@@ -101,9 +103,13 @@ class LeaseProcess:
             self._let_go()
 
     def on_forked(self) -> None:
-        """The process belongs to the parent. A copy of the pipe would hide from it that the parent has called exec."""
+        """In a forked child: close the pipes, because the lease process belongs to the parent.
+
+        An open copy of its stdin would keep the lease process from noticing that the parent has called exec.
+        """
         self._lock = SignalSafeLock()
-        # The `subprocess` of gevent forks in Python. In that child, the table is about to be passed on.
+        # gevent's `subprocess` forks in Python, which runs this hook. That child is about to become the lease process,
+        # so the table's descriptor has to stay open.
         if self._is_starting:
             self._closed = True
             self._close_pipes()
@@ -119,7 +125,7 @@ class LeaseProcess:
 
     def _spawn(self) -> None:
         with ExitStack() as theirs:
-            # Neither side waits for the other to read its standard error.
+            # The stderr pipe is non-blocking, so that neither side ever waits for the other.
             ours, stderr = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
             theirs.callback(os.close, stderr)
             self._pipes.append(ours)
@@ -128,13 +134,14 @@ class LeaseProcess:
             self._pipes.append(ours)
             stat = os.open(detached.OWN_STAT, os.O_RDONLY)
             theirs.callback(os.close, stat)
-            # Before the start, because the program may be blocked or killed right after it.
+            # Write the settings before the process starts, because the program may be blocked or killed right after.
             os.set_blocking(ours, False)
             if os.write(ours, self._settings) < len(self._settings):
                 raise ConfigError("the client's options do not fit into a pipe")
             detached.start(MAIN, (self._file, stat), stdin=stdin, stderr=stderr)
 
     def _has_ended(self) -> bool:
+        """Whether the process has closed its stderr. Keeps the last line of its output for the warning."""
         try:
             with open(self._pipes[0], "rb", buffering=0, closefd=False) as pipe:  # eventlet's `os.read` would wait
                 while output := pipe.read(OUTPUT_BYTES_MAX):

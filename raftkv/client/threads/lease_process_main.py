@@ -1,7 +1,7 @@
-"""What runs in the lease process of a client; lease_process.py starts it, and describes what the two share.
+"""The main module of a client's lease process. lease_process.py starts it, and describes what the two share.
 
-It renews the leases that the program's thread leaves overdue, unless the program is stopped. When the program has
-ended, it revokes those that are not shared, and exits.
+The process renews the leases that the program's thread has not renewed in time, unless the program is stopped. When the
+program has ended, the process revokes the leases that are not shared, and exits.
 """
 
 import os
@@ -24,19 +24,24 @@ from raftkv.errors import RaftKVError
 from raftkv.wire.protocol import PING
 
 OVERDUE_BEFORE_END: Final = 0.58
-"""Of the TTL: after the thread should have renewed a lease, and before it is at risk (lease_schedule.py)."""
+"""A lease is overdue when at most this fraction of its TTL is left.
+
+That is after the thread should have renewed it, and before it is at risk (lease_schedule.py).
+"""
 LOOK_S: Final = 0.1
-SCAN_SHARE_MAX: Final = 0.05  # of a core: a table of very many leases is read less often
+# Scans of the table use at most this share of a core, so a very large table is scanned less often.
+SCAN_SHARE_MAX: Final = 0.05
 REQUEST_S_MIN: Final = 0.25
 REQUEST_S_MAX: Final = 3.0  # the end of the program is not noticed during a request
 PING_EVERY_S: Final = 60.0
 PING_S: Final = 0.5
-REVOKE_S: Final = 10.0  # for an outage at the end of the program; the leases also expire by themselves
+# How long to retry revoking a lease during an outage. The leases also expire by themselves.
+REVOKE_S: Final = 10.0
 
 
 def main(table_file: int, stat: int) -> None:
-    """`stat` shows the state of the program."""
-    # systemd and container runtimes signal every process of a service. The program may go on working for a while.
+    """Both arguments are file descriptors: the table of leases, and the program's /proc/PID/stat."""
+    # systemd and container runtimes signal every process of a service, but the program may keep working for a while.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)
     new_dispatcher, timeout_s = pickle.load(sys.stdin.buffer)
@@ -47,7 +52,7 @@ def main(table_file: int, stat: int) -> None:
 
 
 class Keeper:
-    """Looks after the leases of one program."""
+    """Renews and finally revokes the leases of one program."""
 
     def __init__(self, table: LeaseTable, stat: int, dispatcher: Dispatcher, timeout_s: float) -> None:
         self._table = table
@@ -56,7 +61,7 @@ class Keeper:
         self._timeout_s = timeout_s
 
     def renew_until_the_end(self) -> None:
-        """Returns when the program has ended, has closed its client, or has called exec."""
+        """Renew overdue leases until the program has ended, has closed its client, or has called exec."""
         pipe = select.poll()
         pipe.register(sys.stdin, select.POLLIN)
         pings_at = wait_s = 0.0
@@ -71,7 +76,8 @@ class Keeper:
                     break
                 self._renew(due[first : first + LEASES_PER_REQUEST])
             if not due and now >= pings_at:
-                # It has logged in before it is needed, and learns of new members while the old ones still answer.
+                # Ping in order to log in before the first renewal, and to learn of new members while the old ones still
+                # answer.
                 pings_at = now + PING_EVERY_S
                 with suppress(RaftKVError):
                     self._dispatcher.call([PING], STALE_READ, PING_S)
@@ -83,15 +89,15 @@ class Keeper:
             command = requests.keep_alive([lease.lease_id for lease in due])
             ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
         except RaftKVError:
-            return  # they stay overdue
+            return  # the leases stay overdue, so the next scan tries again
         for lease, ttl_ms in zip(due, ttls_ms, strict=True):
-            # An answer after the lease's end is too late.
+            # Ignore an answer that arrives after the lease has expired: the program may already treat it as lost.
             if self._table.is_wanted(lease, lease_clock()):
                 self._table.report(lease, sent_at + ttl_ms / 1000 if ttl_ms else None)
 
     def revoke_all(self) -> None:
         """Revoke the leases that the program has left in the table, unless other clients keep them alive, too."""
-        # The one that would block others for the longest time comes first.
+        # Begin with the lease that expires last, because it would block other clients for the longest time.
         for lease in sorted(self._table.leases(), reverse=True):
             if not lease.is_shared and not self._revoke(lease.lease_id):
                 return

@@ -1,9 +1,9 @@
 """Watches of the blocking client.
 
-Each has a connection of its own, which the iterating thread reads. TCP holds back the member when it is slow.
+Each watch has its own connection, which the iterating thread reads. A slow reader slows the member by TCP backpressure.
 
-`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (client/etcd/threads_watch.py) reads etcd's
-streams. Both fill `_batches`. It imports little, because the command line waits for every import.
+`Watch` is the public class. NativeWatch reads the native protocol, and EtcdWatch (client/etcd/threads_watch.py) reads
+etcd's streams. Both fill `_batches`. This module imports little, because every import delays the command line.
 """
 
 from abc import ABC, abstractmethod
@@ -33,13 +33,26 @@ from raftkv.client.threads.dispatcher import NativeDispatcher
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
 
-POLL_S_MIN: Final = 0.001  # so that `poll(0)` gets what has arrived
+POLL_S_MIN: Final = 0.001  # so that `poll(0)` still reads what has already arrived
 
 
 class Watch(ABC):
-    """A watch: `with kv.watch("k") as watch: for event in watch:`. For one thread; any thread may close it.
+    """A stream of the changes to a key or a range of keys, as returned by `kv.watch`.
 
-    It ends when the program has dropped it, for example by `break` in `for event in kv.watch("k"):`.
+    Iterating over the watch yields each `Event` once, in order. When a member fails, the watch continues on another one
+    without a gap. Iteration raises the same errors as `poll`. Only one thread may read a watch, but any thread may
+    close it.
+
+    The watch starts when its `with` block is entered, or else when it is first read. It ends when the block is left,
+    when it is closed, or when the program drops it, for example by a `break` out of `for event in kv.watch("k")`.
+
+    Examples:
+        >>> with kv.watch("config") as watch:
+        ...     _ = kv.put("config", "v2")
+        ...     for event in watch:
+        ...         print(event.type, event.text)
+        ...         break
+        put v2
     """
 
     __reduce__ = refuse_pickle
@@ -55,7 +68,7 @@ class Watch(ABC):
         self._batches: deque[WatchBatch] = deque()
         self._events: deque[Event] = deque()
         self._lock = SignalSafeLock()
-        self._lost_at = 0.0  # since when no member serves it; 0: one does
+        self._lost_at = 0.0  # since when no member has served the watch; 0 while one does
         self._closed: RaftKVError | None = None
         self._quietly = False
 
@@ -64,7 +77,11 @@ class Watch(ABC):
 
     @property
     def next_revision(self) -> Revision:
-        """Everything before it has been received. A watch that starts there gets the rest."""
+        """The first revision that the watch has not received from the cluster yet.
+
+        A new watch with this `start_revision` gets all later events. Events that were received but not read yet have
+        lower revisions. Without a `start_revision`, the value is 0 until the watch has started.
+        """
         return self._state.next_revision
 
     def __enter__(self) -> Self:
@@ -75,15 +92,18 @@ class Watch(ABC):
         self.close()
 
     def __del__(self) -> None:
-        # An exception out of a signal handler can end `__init__` anywhere. Nothing is open yet then.
+        # An exception from a signal handler can end `__init__` anywhere. Attributes are then missing, but nothing is
+        # open.
         with suppress(AttributeError):
             if self._closed is None:
                 self._release()
 
     def started(self) -> None:
-        """Wait until a member serves the watch: all later changes will be received.
+        """Start the watch, and wait until a member serves it. All later changes will be received.
 
-        Raises RaftKVError when no member does within the timeout.
+        Raises:
+            ClientClosed: The watch or the client was closed before the watch had started.
+            RaftKVError: No member served the watch within the `timeout` of `kv.watch`, or the cluster refused it.
         """
         self._read_until(lambda: self._state.began, FOR_EVER_S)
 
@@ -96,9 +116,24 @@ class Watch(ABC):
         return event
 
     def poll(self, timeout: float) -> Event | None:
-        """The next event; None if there is none within `timeout` seconds, or the watch was closed.
+        """Wait a limited time for the next event. The watch stays open if none arrives.
 
-        The watch goes on.
+        Args:
+            timeout: The longest time to wait, in seconds. An attempt to connect to a member can take longer.
+
+        Returns:
+            The next event, or None if none arrived in time or the watch was closed.
+
+        Raises:
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            ClientClosed: The client was closed, or the watch was closed before it had started.
+            RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
+                or the `reconnect_timeout` (later) of `kv.watch`.
+
+        Examples:
+            >>> with kv.watch("config") as watch:
+            ...     print(watch.poll(0.1))
+            None
         """
         if not self._events:
             check_number(timeout)
@@ -110,12 +145,26 @@ class Watch(ABC):
         return self._events.popleft()
 
     def batches(self) -> Iterator[WatchBatch]:
-        """The events in batches: each holds all events of one revision."""
+        """Iterate over whole revisions instead of single events, until the watch is closed.
+
+        Yields:
+            A batch with all events of one revision. With `progress=True`, a batch without events reports that
+            everything up to its revision has been received.
+
+        Raises:
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            ClientClosed: The client was closed, or the watch was closed before it had started.
+            RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
+                or the `reconnect_timeout` (later) of `kv.watch`.
+        """
         while (batch := self._next_batch(FOR_EVER_S)) is not None:
             yield batch
 
     def close(self) -> None:
-        """End the watch and its iteration, from any thread. A second call does nothing."""
+        """End the watch. Its iteration stops after the events that were already received.
+
+        Any thread may call this. A second call does nothing.
+        """
         self._end(ClientClosed("the watch was closed"), quietly=True)
 
     def abandon(self, error: RaftKVError) -> None:
@@ -131,7 +180,7 @@ class Watch(ABC):
         return self._batches.popleft() if self._batches else None
 
     def _read_until(self, done: Callable[[], bool], timeout_s: float) -> None:
-        """Receive until `done`, from any member, or until the time is over. Raises the error that ended the watch."""
+        """Receive from any member until `done()` is true or the time is up. Raises the error that ended the watch."""
         ends_at = self._now() + max(POLL_S_MIN, timeout_s)
         if not self._state.began:
             self._lost_at = self._lost_at or monotonic()
@@ -143,7 +192,7 @@ class Watch(ABC):
             self._step(left_s)
 
     def _end(self, error: RaftKVError, *, quietly: bool) -> None:
-        """End the watch. Only the first call counts. `quietly`: the iteration ends without an error."""
+        """End the watch. Only the first call's error is kept. With `quietly`, the iteration ends without raising it."""
         with self._lock:
             if self._closed is None:
                 self._closed, self._quietly = error, quietly
@@ -186,14 +235,14 @@ class NativeWatch(Watch):
         self._selector = MemberSelector(dispatcher.cluster_view, draw)
         self._connection: BlockingConnection | None = None
         self._request_id = 0
-        self._pinged_at = 0.0  # 0: the member has sent something since
+        self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
         self._reading = False
         after_fork.add(self)
 
     def on_forked(self) -> None:
-        """In a child of os.fork: the socket belongs to the parent.
+        """In a forked child: close the copy of the parent's socket.
 
-        The watch goes on with a connection of its own, from the revision it has reached.
+        The watch continues on a new connection, from the revision that it has reached.
         """
         self._lock = SignalSafeLock()
         self._reading = False
@@ -205,6 +254,7 @@ class NativeWatch(Watch):
         with self._lock:
             connection = self._connection
             if connection is not None:
+                # A thread is using the socket, so only shut it down. That thread closes it at the end of `_step`.
                 if self._reading:
                     connection.interrupt()
                 else:
@@ -229,7 +279,7 @@ class NativeWatch(Watch):
                     self._connection = None
 
     def _connect(self) -> None:
-        """One attempt at one member."""
+        """Make one attempt to start the watch on the next member."""
         with self._dispatcher.lock:
             address, pause_s = self._selector.choose(monotonic())
         if pause_s:
@@ -288,6 +338,7 @@ class NativeWatch(Watch):
             self._lose(connection, connection.wire.broken)
 
     def _ping_or_leave(self, connection: BlockingConnection, every_s: float) -> None:
+        """Ping a silent member, and drop the connection if an earlier ping has gone unanswered for too long."""
         now = monotonic()
         if self._pinged_at:
             if now - self._pinged_at >= (SILENCE_ATTEMPTS - 1) * every_s:
