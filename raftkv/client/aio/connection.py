@@ -11,7 +11,7 @@ sent next.
 import asyncio
 from typing import Callable, Protocol, cast
 
-from raftkv.client.aio.home_loop import let_go
+from raftkv.client.aio.home_loop import detach_from_parent
 from raftkv.client.aio.stall_timeout import StallTolerantTimeout
 from raftkv.client.options import Options
 from raftkv.client.process.name_lookup import note_accepting, resolve_async
@@ -89,7 +89,7 @@ class MemberConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._timeout = StallTolerantTimeout(options.connect_timeout_s)
         # Set when the handshake has finished or has failed.
-        self._greeted = asyncio.Event()
+        self._handshake_ended = asyncio.Event()
         self._reason: RaftKVError | None = None
         self._address = ""
 
@@ -102,7 +102,7 @@ class MemberConnection(asyncio.Protocol):
         try:
             async with self._timeout:
                 await self._connect(*split_address(address))
-                await self._greeted.wait()
+                await self._handshake_ended.wait()
             if self.wire.broken is not None or self.closed.done():
                 raise self.wire.broken or self.closed.result()
             self.wire.greeted_by.add(address)
@@ -144,9 +144,9 @@ class MemberConnection(asyncio.Protocol):
         elif not self.closed.done():
             self.closed.set_result(self._reason or connection_lost_error(None))  # it was never open
 
-    def let_go(self) -> None:
+    def detach_from_parent(self) -> None:
         """In a forked child: detach from the socket, which belongs to the parent."""
-        let_go(self._transport)
+        detach_from_parent(self._transport)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
@@ -163,7 +163,7 @@ class MemberConnection(asyncio.Protocol):
             error = no_greeting_error(exc, is_encrypted, self._address in self.wire.greeted_by)
         if not self.closed.done():
             self.closed.set_result(error or connection_lost_error(exc))
-        self._greeted.set()
+        self._handshake_ended.set()
 
     def _receive(self, data: bytes) -> list[tuple[int, Answer]]:
         """Decode received bytes and advance the handshake and the login. Returns all other answers."""
@@ -172,7 +172,7 @@ class MemberConnection(asyncio.Protocol):
             self._write(reply)
             self._timeout.restart(LOGIN_TIMEOUT_S)
         if self.wire.handshake is not None or self.wire.broken is not None:
-            self._greeted.set()
+            self._handshake_ended.set()
         return answers
 
     def _write(self, data: bytes) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Awaitable, Coroutine, Final, Protocol
 
 from raftkv.client.aio.connection import AsyncCall, Connection
 from raftkv.client.aio.deadline_timer import NEVER, DeadlineTimer, split_expired
-from raftkv.client.aio.home_loop import PARENTS, check_loop, require_loop
+from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, require_loop
 from raftkv.client.aio.links import Link
 from raftkv.client.options import (
     Options,
@@ -179,13 +179,13 @@ class AsyncNativeDispatcher:
 
     def on_forked(self) -> None:
         """In a forked child: stop using the event loop, the sessions and the sockets, which belong to the parent."""
-        self.home = PARENTS
+        self.home = PARENT_LOOP
         self._thread_id = 0
         self._closed = True
         self._fast_connection = None
         for link in self._links.values():
             for connection in link.connections():
-                connection.let_go()
+                connection.detach_from_parent()
 
     # The slow path.
 
@@ -448,7 +448,7 @@ class AsyncNativeDispatcher:
     def _ping_silent_members(self) -> None:
         """After a stall of this process, ping the members, so that they can answer before their attempts time out."""
         for link in self._links.values():
-            link.ping_if_silent()
+            link.ping_busy_connections()
 
     def _sweep(self, link: Link, connection: Connection, now: float) -> float:
         """End or extend the timed-out attempts on one connection. Returns its earliest remaining deadline."""

@@ -13,7 +13,7 @@ from raftkv.errors import InvalidRequest
 running_loop: Final = _get_running_loop
 """Like asyncio.get_running_loop, but returns None instead of raising if no loop runs."""
 
-PARENTS: Final = object()
+PARENT_LOOP: Final = object()
 """Replaces `home` in a forked child. The event loop belongs to the parent, even if the child runs its copy."""
 
 
@@ -33,7 +33,7 @@ def check_loop(home: object, what: str = "this client") -> None:
     running = running_loop()
     if running is home:
         return
-    if home is PARENTS or running is None:
+    if home is PARENT_LOOP or running is None:
         raise InvalidRequest(f"{what} belongs to the event loop of the parent process: make a client in this process")
     raise InvalidRequest(
         f"{what} belongs to another event loop, that of its first call: "
@@ -46,7 +46,7 @@ def is_over(home: object) -> bool:
     return not isinstance(home, asyncio.AbstractEventLoop) or home.is_closed() or running_loop() is None
 
 
-def let_go(transport: asyncio.BaseTransport | None) -> None:
+def detach_from_parent(transport: asyncio.BaseTransport | None) -> None:
     """In a forked child: redirect the transport's file descriptor to /dev/null.
 
     The child's copy of the event loop may still read, write or close the transport. That must not affect the parent's

@@ -70,7 +70,7 @@ class Link:
         """All connections that may have calls in flight."""
         return [*self.draining, *(c for c in (self.connection, self._opening) if c is not None)]
 
-    def ping_if_silent(self) -> None:
+    def ping_busy_connections(self) -> None:
         """Ping the member on every connection that has calls in flight."""
         for connection in self.connections():
             if connection.waiters:
@@ -85,7 +85,9 @@ class Link:
                 return
             # A half-open connection looks like an idle one: a firewall may have dropped it without notice.
             connection.mark_suspect()
-            connection.timers.append(self._loop.call_later(self._options.connect_timeout_s, self._give_up, connection))
+            connection.timers.append(
+                self._loop.call_later(self._options.connect_timeout_s, self._close_if_unusable, connection)
+            )
         self.queue.append(call)
         self._connect_if_needed()
 
@@ -153,7 +155,7 @@ class Link:
         calls, self.queue = self.queue, []
         return calls
 
-    def _give_up(self, connection: Connection) -> None:
+    def _close_if_unusable(self, connection: Connection) -> None:
         """Close a suspect connection if the member has not answered the ping."""
         if not connection.usable:
             connection.close()

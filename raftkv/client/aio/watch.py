@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, AsyncIterator, Final
 
 from raftkv.client.aio.connection import MemberConnection
-from raftkv.client.aio.home_loop import PARENTS, check_loop, is_over
+from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over
 from raftkv.client.options import Options
 from raftkv.client.process.fork import after_fork
 from raftkv.client.process.pickling import refuse_pickle
@@ -97,7 +97,7 @@ class AsyncWatch:
 
     def __del__(self) -> None:
         feed = getattr(self, "_feed", None)  # __init__ may have failed
-        if feed is None or feed.began is None or feed.closed or self._owner.home is PARENTS:
+        if feed is None or feed.began is None or feed.closed or self._owner.home is PARENT_LOOP:
             return
         loop: Any = self._owner.home
         with suppress(RuntimeError):  # the event loop is closed
@@ -356,11 +356,11 @@ class AsyncWatches(Watches):
 
     def on_forked(self) -> None:
         """In a forked child: stop using the event loop and the socket, which belong to the parent."""
-        self.home = PARENTS
+        self.home = PARENT_LOOP
         self._closed = True
         self._watches.clear()
         if self._connection is not None:
-            self._connection.let_go()
+            self._connection.detach_from_parent()
 
     def add(self, watch: Feed) -> None:
         if self._closed:

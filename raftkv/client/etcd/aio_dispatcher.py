@@ -5,7 +5,7 @@ from typing import Any, AsyncGenerator
 
 import grpc.aio
 
-from raftkv.client.aio.home_loop import PARENTS, check_loop
+from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop
 from raftkv.client.etcd.dispatcher import CLOSE_S_MAX, BaseEtcdDispatcher
 from raftkv.client.etcd.retry import Send
 from raftkv.client.etcd.url import EtcdTarget
@@ -24,7 +24,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
 
     def on_forked(self) -> None:
         """In a forked child: refuse all calls, because the event loop also belongs to the parent."""
-        self.home = PARENTS
+        self.home = PARENT_LOOP
         self._closed = True
 
     def submit(self, command: Command, kind: int, timeout_s: float | None) -> "asyncio.Future[Answer]":

@@ -64,7 +64,7 @@ class BaseEtcdDispatcher(ABC):
         self._opening = new_lock()
         self._channels: dict[str, Any] = {}
         self._closed = False
-        self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
+        self._key_locks: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
         """A lock for each key that is being incremented or appended to.
 
         Such calls of one client take turns. If they ran concurrently, all but one would conflict and have to start
@@ -181,7 +181,7 @@ class BaseEtcdDispatcher(ABC):
                 self._opening.release()
         program_ = program(sessions, command, self.rotation.current, draw)
         contended = contended_key(command)
-        turn = None if contended is None else self._turns.setdefault(contended, self._new_lock())
+        turn = None if contended is None else self._key_locks.setdefault(contended, self._new_lock())
         if turn is not None and not await self._acquire(turn, self._left_s(deadline)):
             raise turn_timeout_error(timeout_s)
         try:
@@ -218,7 +218,7 @@ class BaseEtcdDispatcher(ABC):
                             failures = 0
                         if response.canceled:
                             break
-                        if (answer := await self._after(wait, response, deadline)) is not None:
+                        if (answer := await self._answer_from_events(wait, response, deadline)) is not None:
                             return answer
             except grpc.RpcError as error:
                 self.check_open()
@@ -232,7 +232,7 @@ class BaseEtcdDispatcher(ABC):
             if not self._left_s(deadline):
                 raise DeadlineExceeded("the condition did not hold in time", may_have_happened=False)
 
-    async def _after(self, wait: WaitEmulation, response: Any, deadline: float) -> Answer | None:
+    async def _answer_from_events(self, wait: WaitEmulation, response: Any, deadline: float) -> Answer | None:
         """Return the answer of the wait if an event of this response fulfils its condition, and otherwise None."""
         for event in response.events:
             revision = wait.on_event(event)

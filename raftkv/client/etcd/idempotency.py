@@ -20,8 +20,8 @@ from raftkv.client.process.clock import MACHINE
 IDEMPOTENCY_PREFIX: Final = b"raftkv-sessions/"
 TTL_S: Final = 60
 RENEW_AFTER: Final = 0.5  # a session is renewed after this fraction of its TTL
-_SIGN: Final = 0x7EA5  # the high bits that mark a lease id as that of a session
-_SIGN_SHIFT: Final = 48
+_SESSION_TAG: Final = 0x7EA5  # the high bits that mark a lease id as that of a session
+_SESSION_TAG_SHIFT: Final = 48
 
 
 class IdempotencyKey:
@@ -107,17 +107,17 @@ class EtcdSessions:
 
 def draw_lease_id() -> int:
     """Return a random lease id. The client chooses ids, so that a retry finds the lease of the first attempt."""
-    return 1 + int.from_bytes(os.urandom(8), "little") % (_SIGN << _SIGN_SHIFT)
+    return 1 + int.from_bytes(os.urandom(8), "little") % (_SESSION_TAG << _SESSION_TAG_SHIFT)
 
 
 def draw_session_id() -> int:
     """Return a random lease id that `is_session` recognises."""
-    return _SIGN << _SIGN_SHIFT | int.from_bytes(os.urandom(6), "little")
+    return _SESSION_TAG << _SESSION_TAG_SHIFT | int.from_bytes(os.urandom(6), "little")
 
 
 def is_session(lease_id: int) -> bool:
     """Whether a lease is a client's session, not one that an application has granted."""
-    return lease_id >> _SIGN_SHIFT == _SIGN
+    return lease_id >> _SESSION_TAG_SHIFT == _SESSION_TAG
 
 
 def covers_idempotency_keys(key: bytes, range_end: bytes) -> bool:

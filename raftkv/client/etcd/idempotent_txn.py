@@ -36,7 +36,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
 # Operations per nested transaction. etcd counts the nested and the outer operations against the same limit.
-PART = 64
+NESTED_OPERATIONS_MAX = 64
 OPERATIONS_MAX: Final = 128  # etcd's default limit for the operations of a transaction
 # The value of an idempotency key records which branch was applied, or that the write was abandoned.
 _THEN, _ELSE, _SETTLED = b"1", b"0", b""
@@ -88,13 +88,13 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
         except LeaseNotFound as error:
             if idempotency_key is not None and session is not None:
                 yield from _check_session(session, again)
-            raise _of_all(error, again) from None
+            raise _with_uncertainty(error, again) from None
         except PermissionDenied as error:
             if idempotency_key is None:
                 raise
             raise _denied(error, again) from None
         except RaftKVError as error:
-            raise _of_all(error, again) from None
+            raise _with_uncertainty(error, again) from None
         if response.succeeded or _is_plain(idempotency_key, request):
             return _applied(idempotency_key, request, response)
         if idempotency_key is not None:
@@ -103,7 +103,7 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
             if found and found[0].version == idempotency_key.version + 1:
                 idempotency_key.version += 1
                 succeeded = found[0].value == _THEN
-                return (yield from _recall(request, succeeded, found[0].mod_revision))
+                return (yield from _rebuild_answer(request, succeeded, found[0].mod_revision))
             # The key existed before, so it has been deleted with the session's lease.
             if idempotency_key.version and not found:
                 raise _session_gone(again)
@@ -129,7 +129,7 @@ def finish_abandoned(session: EtcdSession) -> Steps:
         except PermissionDenied as error:
             raise _denied(error, again=False) from None
         except RaftKVError as error:
-            raise _of_all(error, again=False) from None
+            raise _with_uncertainty(error, again=False) from None
         session.settle(idempotency_keys)
 
 
@@ -152,7 +152,9 @@ def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, 
         *map(operation, request.success),
     ]
     if not _writes(request) and not request.compares:
-        parts = [then[start : start + PART] for start in range(0, len(then), PART)] or [[]]
+        parts = [
+            then[start : start + NESTED_OPERATIONS_MAX] for start in range(0, len(then), NESTED_OPERATIONS_MAX)
+        ] or [[]]
         then = [rpc.RequestOp(request_txn=rpc.TxnRequest(success=part)) for part in parts]
     elif request.compares:
         other = [
@@ -248,7 +250,7 @@ def _denied(error: PermissionDenied, again: bool) -> PermissionDenied:
     )
 
 
-def _of_all(error: RaftKVError, again: bool) -> RaftKVError:
+def _with_uncertainty(error: RaftKVError, again: bool) -> RaftKVError:
     """Mark the error as `may_have_happened` if an earlier attempt got no answer.
 
     A refusal covers only the last attempt.
@@ -260,19 +262,19 @@ def _of_all(error: RaftKVError, again: bool) -> RaftKVError:
 # Lost answers, restored from history.
 
 
-def _recall(request: Request, succeeded: bool, revision: Revision) -> Steps:
+def _rebuild_answer(request: Request, succeeded: bool, revision: Revision) -> Steps:
     """Rebuild the lost answer of a transaction that was applied at `revision`. Raises AnswerDropped."""
     branch = request.success if succeeded else request.failure
     items: list[list[Any]] = []
     try:
         for position, command in enumerate(branch):
-            items.append((yield from _recall_one(branch, position, command, revision)))
+            items.append((yield from _rebuild_item(branch, position, command, revision)))
     except Compacted:
         raise AnswerDropped("the write was applied, but its answer is compacted history") from None
     return Applied(revision, succeeded, items)
 
 
-def _recall_one(branch: Sequence[Command], position: int, command: Command, revision: Revision) -> Steps:
+def _rebuild_item(branch: Sequence[Command], position: int, command: Command, revision: Revision) -> Steps:
     kind = command[0]
     if kind == PUT:
         previous = None

@@ -92,7 +92,7 @@ _NOT_DONE: Final = {
     "rpc not supported for learner": "not_leader",
     "rpc not supported for non-voter": "not_leader",
 }
-_GIVEN_TO_THE_LOG: Final = {"server stopped": "shutting_down"}  # etcd also answers so to writes that it has proposed
+_MAYBE_PROPOSED: Final = {"server stopped": "shutting_down"}  # etcd also answers so to writes that it has proposed
 _NOT_SENT: Final = ("failed to connect", "dns resolution failed", "connection refused", "name resolution")
 
 
@@ -110,8 +110,8 @@ def classify(number: int, text: str) -> Failure:
         return Failure(_error(_LOGIN[words], words), Outcome.LOGIN)
     if words in _NOT_DONE:
         return Failure(_error(_NOT_DONE[words], words), Outcome.TRANSIENT)
-    if words in _GIVEN_TO_THE_LOG:
-        return Failure(_error(_GIVEN_TO_THE_LOG[words], words), Outcome.UNCERTAIN)
+    if words in _MAYBE_PROPOSED:
+        return Failure(_error(_MAYBE_PROPOSED[words], words), Outcome.UNCERTAIN)
     if number == UNAVAILABLE and any(sign in text.lower() for sign in _NOT_SENT):
         return Failure(_error("unreachable", _reason(text)), Outcome.TRANSIENT)
     if number == RESOURCE_EXHAUSTED and "larger than max" in words:

@@ -69,7 +69,7 @@ class EtcdWatch(Watch):
 
     def _release(self) -> None:
         self._ended.set()
-        self._hang_up()
+        self._end_stream()
 
     def _step(self, timeout_s: float) -> None:
         try:
@@ -89,7 +89,7 @@ class EtcdWatch(Watch):
             run(dispatcher.run(log_in(), dispatcher.timeout_s))
         self._stream = _Stream(dispatcher, self._address, watch_request(self._state.command()))
         if self._closed is not None:  # the watch was closed while the stream was being opened
-            self._hang_up()
+            self._end_stream()
 
     def _read(self, stream: _Stream, timeout_s: float) -> None:
         """Read one response, if it comes in time. Raises grpc.RpcError, or the error that ends the watch."""
@@ -106,14 +106,14 @@ class EtcdWatch(Watch):
         stream.answer_by = self._lost_at = 0.0
         self._retry.on_served()
 
-    def _hang_up(self) -> None:
+    def _end_stream(self) -> None:
         with self._lock:
             stream, self._stream = self._stream, None
         if stream is not None:
             stream.end()
 
     def _on_failed(self, cause: Exception) -> None:
-        self._hang_up()
+        self._end_stream()
         if self._closed is not None:
             return
         self._lost_at = self._lost_at or monotonic()

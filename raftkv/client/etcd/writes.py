@@ -60,14 +60,14 @@ def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], fl
     if command[0] == GUARDED:
         guards, inner = [(key, revision) for key, revision in command[2]], command[3]
     if sessions is None:
-        return (yield from _do(None, None, guards, inner, draw))
+        return (yield from _execute(None, None, guards, inner, draw))
     for _ in range(SESSIONS_MAX):
         session = (yield from open_session(sessions)) if sessions.is_due else sessions.current
         assert session is not None, "it is open"
         try:
             yield from finish_abandoned(session)
             if not _has_room(inner, len(guards)):
-                return (yield from _do(None, None, guards, inner, draw))
+                return (yield from _execute(None, None, guards, inner, draw))
             return (yield from _write_once(session, guards, inner, draw))
         except SessionGone:
             session.gone = True
@@ -80,7 +80,7 @@ def _write_once(
     """Do the write exactly once, with an idempotency key. Raises SessionGone."""
     idempotency_key = session.take()
     try:
-        answer = yield from _do(session, idempotency_key, guards, command, draw)
+        answer = yield from _execute(session, idempotency_key, guards, command, draw)
     except BaseException as error:  # includes the GeneratorExit when the deadline passes
         if isinstance(error, RaftKVError) and not error.may_have_happened:
             session.give_back(idempotency_key)
@@ -113,7 +113,7 @@ def open_session(sessions: EtcdSessions) -> Steps:
     return sessions.current
 
 
-def _do(
+def _execute(
     session: EtcdSession | None,
     idempotency_key: IdempotencyKey | None,
     guards: Sequence[tuple[bytes, Revision]],
@@ -122,7 +122,7 @@ def _do(
 ) -> Program:
     kind = command[0]
     if kind in (INCREMENT, APPEND):
-        return (yield from _change(session, idempotency_key, guards, command, draw))
+        return (yield from _read_modify_write(session, idempotency_key, guards, command, draw))
     if kind == TXN:
         compares = [compare(*items) for items in command[2]]
         done = yield from attempt(session, idempotency_key, Request(guards, compares, command[3], command[4]))
@@ -132,7 +132,7 @@ def _do(
     return [OK, *done.items[0][1:]]
 
 
-def _change(
+def _read_modify_write(
     session: EtcdSession | None,
     idempotency_key: IdempotencyKey | None,
     guards: Sequence[tuple[bytes, Revision]],
@@ -145,7 +145,7 @@ def _change(
     kv: KeyValueItems | None = kv_items(response.kvs[0]) if response.kvs else None
     lost_races = 0
     while True:
-        value = _changed(command, b"" if kv is None else kv[5], kv is not None)
+        value = _new_value(command, b"" if kv is None else kv[5], kv is not None)
         put = [PUT, 0, key, value, lease_of_new if kv is None else kv[4], 0]
         done = yield from attempt(
             session, idempotency_key, Request(guards, (), [put], (), (key, 0 if kv is None else kv[2]))
@@ -159,7 +159,7 @@ def _change(
             yield Pause(min(PAUSE_S_MAX, 0.002 * 2 ** min(lost_races - RACES_WITHOUT_PAUSE, 8)) * draw())
 
 
-def _changed(command: Command, old: bytes, exists: bool) -> bytes:
+def _new_value(command: Command, old: bytes, exists: bool) -> bytes:
     """Return the value after the INCREMENT or APPEND. Raises NotANumber and InvalidRequest."""
     if command[0] == APPEND:
         return old + bytes(command[3])

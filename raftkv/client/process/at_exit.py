@@ -22,7 +22,7 @@ class Holder(Protocol):
 
 
 _holders: set[Holder] = set()
-_is_told = False
+_has_finalizer = False
 """Whether the finalizer is registered in this child of multiprocessing.
 
 Such a child ends with os._exit, which skips the atexit handlers.
@@ -31,14 +31,14 @@ Such a child ends with os._exit, which skips the atexit handlers.
 
 def add(holder: Holder) -> None:
     """Register a holder, whose leases are revoked when this process exits."""
-    global _is_told
+    global _has_finalizer
     _holders.add(holder)
-    if not _is_told and (util := sys.modules.get("multiprocessing.util")) is not None:
+    if not _has_finalizer and (util := sys.modules.get("multiprocessing.util")) is not None:
         from multiprocessing import parent_process
 
         if parent_process() is not None:
             util.Finalize(None, _release_unless_used, exitpriority=-100)
-            _is_told = True
+            _has_finalizer = True
 
 
 def discard(holder: Holder) -> None:

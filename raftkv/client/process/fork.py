@@ -39,7 +39,7 @@ def inherited_error(what: str) -> NotHeld:
     )
 
 
-def _tell_all() -> None:
+def _notify_all() -> None:
     global generation
     generation += 1
     for each in list(after_fork):
@@ -47,4 +47,4 @@ def _tell_all() -> None:
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no forks
-    os.register_at_fork(after_in_child=_tell_all)
+    os.register_at_fork(after_in_child=_notify_all)

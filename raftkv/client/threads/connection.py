@@ -368,7 +368,7 @@ class Pool:
         place = self._take(borrower, address, deadline)
         try:
             connection = place.connection
-            place.is_new = connection is None or not self._is_fit(connection, session, connect_timeout_s)
+            place.is_new = connection is None or not self._is_reusable(connection, session, connect_timeout_s)
             if place.is_new:
                 if connection is not None:
                     connection.close()
@@ -434,7 +434,7 @@ class Pool:
                     if self._closed:
                         raise ClientClosed()
                     if waiter is None and self._has_overdue_waiter():
-                        waiter = self._line_up(borrower, address)
+                        waiter = self._add_waiter(borrower, address)
                     free = [place for place in places if place.is_free]
                     if not free and len(places) < self._connections_max:
                         places.append(Place())
@@ -446,8 +446,8 @@ class Pool:
                         return place
                     remaining_s = deadline - self._clock()
                     if remaining_s <= 0:
-                        raise self._exhausted(address, places)
-                    waiter = waiter or self._line_up(borrower, address)
+                        raise self._exhausted_error(address, places)
+                    waiter = waiter or self._add_waiter(borrower, address)
                     waiter.woken.wait(min(remaining_s, RECHECK_S))
             finally:
                 if waiter is not None:
@@ -458,7 +458,7 @@ class Pool:
         oldest = next(iter(self._waiters), None)
         return oldest is not None and self._clock() - oldest.since >= OVERTAKE_S
 
-    def _line_up(self, borrower: Borrower, address: str) -> Waiter:
+    def _add_waiter(self, borrower: Borrower, address: str) -> Waiter:
         waiter = Waiter(borrower, address, self._lock, self._clock())
         self._waiters[waiter] = None
         return waiter
@@ -497,7 +497,9 @@ class Pool:
         connection.retire_at = now + self._options.draw_lifetime_s(draw())
         return connection
 
-    def _is_fit(self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float) -> bool:
+    def _is_reusable(
+        self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float
+    ) -> bool:
         """Whether the connection can be reused for this session. After a long idle time it has to answer a ping."""
         now = self._clock()
         if (
@@ -511,7 +513,7 @@ class Pool:
             return True
         return connection.is_alive(monotonic() + connect_timeout_s)
 
-    def _exhausted(self, address: str, places: list[Place]) -> DeadlineExceeded:
+    def _exhausted_error(self, address: str, places: list[Place]) -> DeadlineExceeded:
         longest = min(places, key=lambda place: place.since)
         return DeadlineExceeded(
             f"all {self._connections_max} connections to {address} stayed borrowed until the deadline; the longest for "

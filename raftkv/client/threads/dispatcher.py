@@ -146,7 +146,7 @@ class NativeDispatcher:
         # Use `with` on the lock itself: `with` on a Condition can be interrupted between acquiring and releasing.
         self._lock = lock
         self._write_ended = threading.Condition(self._lock)
-        self._is_waited_for = False
+        self._window_was_full = False
         """Whether a write has ever had to wait for the window. Only then do calls notify `_write_ended` as they end."""
         self._writes: list[ref[BlockingCall]] = []  # the writes in flight, and perhaps some that are over
         self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
@@ -185,7 +185,7 @@ class NativeDispatcher:
             return self._run(call, call.retry, command, decision)
         finally:
             call.is_over = True  # one assignment, which no signal handler can interrupt
-            if self._is_waited_for:
+            if self._window_was_full:
                 with self._lock:
                     self._write_ended.notify()
 
@@ -253,10 +253,10 @@ class NativeDispatcher:
                     continue
                 if now >= call.deadline:
                     raise window_full_error(timeout_s, session.window)
-                if self._is_waited_for:
+                if self._window_was_full:
                     self._write_ended.wait(min(call.deadline - now, RECHECK_S))
                 # The first time, check again without waiting: a write may have ended before this flag was set.
-                self._is_waited_for = True
+                self._window_was_full = True
 
     def _new_retry(self, call: BlockingCall) -> Retry:
         return Retry(

@@ -37,8 +37,8 @@ REVOKE_S: Final = 1.0
 REVOKE_S_MIN: Final = 0.2  # the shortest attempt to revoke; it can delay a renewal by this much
 REVOKE_PAUSE_S: Final = 0.25
 REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after an outage this long, dropped leases are left to expire
-PAUSED_LOOK_S: Final = 0.2
-IDLE_LOOK_S: Final = 5.0  # how often a thread without leases checks whether its client still exists
+PAUSED_POLL_S: Final = 0.2
+IDLE_POLL_S: Final = 5.0  # how often a thread without leases checks whether its client still exists
 
 clock: Final = lease_clock
 # The real clock: a thread left over from an earlier test must not see the virtual time of a later test.
@@ -173,7 +173,7 @@ class LeaseRenewer:
             with self._lock:
                 self._schedule.remove(renewal)
             if not renewal.lost and _now() >= renewal.valid_until:
-                self._explain([renewal])  # after a stall, the holder may run before the renewing thread does
+                self._log_cause_of_loss([renewal])  # after a stall, the holder may run before the renewing thread does
 
     def drop(self, lease_id: int) -> None:
         """Revoke a lease that is no longer renewed. The thread does so in the background, and retries until it is
@@ -218,7 +218,7 @@ class LeaseRenewer:
         self._wake()
         if self._process is not None:
             self._process.close()
-        self._explain(lost)
+        self._log_cause_of_loss(lost)
         return held
 
     def disconnect(self) -> None:
@@ -260,13 +260,13 @@ class LeaseRenewer:
             if due:
                 step_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
             else:
-                step_s = self._free_s(now)
+                step_s = self._until_next_check_s(now)
                 if revokes:
                     step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s))
                 elif self._dropped:
                     step_s = min(step_s, self._revokes_at - now)
             self._stalls.expected_at = now + step_s
-        self._explain(lost)
+        self._log_cause_of_loss(lost)
         if due:
             self._renew(due, step_s)
         elif revokes:
@@ -274,11 +274,11 @@ class LeaseRenewer:
         else:
             self._wake_up.acquire(timeout=max(0.0, step_s))
 
-    def _free_s(self, now: float) -> float:
+    def _until_next_check_s(self, now: float) -> float:
         """Return the seconds until the thread has to check the leases again."""
         if self._is_paused:
-            return PAUSED_LOOK_S
-        return min(self._schedule.next_at() - now, LOOK_S if len(self._schedule) else IDLE_LOOK_S)
+            return PAUSED_POLL_S
+        return min(self._schedule.next_at() - now, LOOK_S if len(self._schedule) else IDLE_POLL_S)
 
     def _renew(self, due: list[Renewal], timeout_s: float) -> None:
         sent_at = _now()
@@ -296,7 +296,7 @@ class LeaseRenewer:
                 self._schedule.on_failure(due, now)
             else:
                 self._schedule.on_answer(due, sent_at, now, ttls_ms)
-        self._explain(lost)
+        self._log_cause_of_loss(lost)
 
     def _revoke_dropped(self, timeout_s: float) -> None:
         if self._revoke(self._dropped[0], timeout_s):
@@ -326,7 +326,7 @@ class LeaseRenewer:
             with self._dispatcher.lock:
                 self._dispatcher.cluster_view.learn_from(self._client_view)
 
-    def _explain(self, renewals: Sequence[Renewal]) -> None:
+    def _log_cause_of_loss(self, renewals: Sequence[Renewal]) -> None:
         """Log a warning if one of these leases expired because this program was stalled or its event loop was stopped.
 
         The holder of the lease cannot see that cause.

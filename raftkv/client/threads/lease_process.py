@@ -100,7 +100,7 @@ class LeaseProcess:
     def close(self) -> None:
         """End the process. It revokes the leases that are still in the table."""
         with self._lock:
-            self._let_go()
+            self._close_descriptors()
 
     def on_forked(self) -> None:
         """In a forked child: close the pipes, because the lease process belongs to the parent.
@@ -114,9 +114,9 @@ class LeaseProcess:
             self._closed = True
             self._close_pipes()
         else:
-            self._let_go()
+            self._close_descriptors()
 
-    def _let_go(self) -> None:
+    def _close_descriptors(self) -> None:
         if not self._closed:
             self._closed = True
             self._close_pipes()

@@ -23,12 +23,12 @@ from raftkv.client.threads.dispatcher import Dispatcher
 from raftkv.errors import RaftKVError
 from raftkv.wire.protocol import PING
 
-OVERDUE_BEFORE_END: Final = 0.58
+OVERDUE_TTL_FRACTION: Final = 0.58
 """A lease is overdue when at most this fraction of its TTL is left.
 
 That is after the thread should have renewed it, and before it is at risk (lease_schedule.py).
 """
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 # Scans of the table use at most this share of a core, so a very large table is scanned less often.
 SCAN_SHARE_MAX: Final = 0.05
 REQUEST_S_MIN: Final = 0.25
@@ -68,9 +68,9 @@ class Keeper:
         # The pipe alone is not enough: a child that C code has forked keeps it open.
         while not pipe.poll(1000 * wait_s) and state_of(self._stat) != "ended":
             now, cpu_s = lease_clock(), process_time()
-            overdue = self._table.leases(now, OVERDUE_BEFORE_END)
+            overdue = self._table.leases(now, OVERDUE_TTL_FRACTION)
             due = sorted(lease for lease in overdue if self._table.is_wanted(lease, now))
-            wait_s = max(LOOK_S, (process_time() - cpu_s) / SCAN_SHARE_MAX) if not due else LOOK_S
+            wait_s = max(POLL_S, (process_time() - cpu_s) / SCAN_SHARE_MAX) if not due else POLL_S
             for first in range(0, len(due), LEASES_PER_REQUEST):
                 if self._table.is_paused or state_of(self._stat) != "running":
                     break
@@ -110,7 +110,7 @@ class Keeper:
                 self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, self._timeout_s)
             except RaftKVError as error:
                 if error.retryable or error.may_have_happened:
-                    sleep(LOOK_S)
+                    sleep(POLL_S)
                     continue
             return True
         return False

@@ -89,7 +89,7 @@ def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_the_thread_ends_with_a_client_that_was_never_closed(cluster, monkeypatch):
-    monkeypatch.setattr("raftkv.client.threads.lease_keepalive.IDLE_LOOK_S", 0.05)
+    monkeypatch.setattr("raftkv.client.threads.lease_keepalive.IDLE_POLL_S", 0.05)
     before = threading.enumerate()
     with raftkv.Client(cluster.endpoints).lease(10):
         assert new_threads(before)
