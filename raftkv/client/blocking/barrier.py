@@ -8,30 +8,62 @@ from raftkv.client.sansio.requests import LeaseId
 
 
 class Barrier(Blocking):
-    """A gate that is open or closed; made by `kv.barrier(name)`. It is closed while the key `name` exists."""
+    """A barrier that is either open or closed; made by `kv.barrier(name)`.
+
+    The barrier is closed while the key `name` exists. Any client can close or open it.
+    """
 
     _recipe = AsyncBarrier
     _async: AsyncBarrier
 
     def close(self, *, lease: LeaseId = 0) -> bool:
-        """Close it: `wait` blocks from now on.
+        """Close the barrier, so that `wait` blocks from now on.
 
-        With the id of a `lease`, it opens when that lease ends. Returns False if it was closed already.
+        Args:
+            lease: The id of a lease at whose end the barrier opens by itself. With 0 it stays closed until `open`.
+
+        Returns:
+            True if this call has closed the barrier. False if it was closed already, and then `lease` has no effect.
+
+        Raises:
+            LeaseNotFound: The lease does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.close(lease=lease))
 
     def open(self) -> bool:
-        """Open it: every `wait` returns. Returns False if it was open already."""
+        """Open the barrier, so that every `wait` returns.
+
+        Returns:
+            True if this call has opened the barrier, and False if it was open already.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.open())
 
     def is_closed(self) -> bool:
-        """Whether it is closed."""
+        """Ask the cluster whether the barrier is closed.
+
+        Returns:
+            True if the barrier is closed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.is_closed())
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait until it is open, for `timeout` seconds at most (None: no limit; 0: only test it).
+        """Wait until the barrier is open.
 
-        Raises NotAcquired when the time is over.
+        Once the client has reached the cluster, the wait continues through outages.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 only tests whether the barrier is open.
+
+        Raises:
+            NotAcquired: The barrier did not open in time.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.wait(timeout))
 
@@ -39,7 +71,8 @@ class Barrier(Blocking):
 class DoubleBarrier(Participant):
     """A barrier that `count` participants enter and leave together; made by `kv.double_barrier(name, count)`.
 
-    Tasks or threads can share it: each is a participant.
+    Its `with` block calls `enter` at the start and `leave` at the end. Tasks or threads can share the object, and each
+    of them is then a participant.
     """
 
     _recipe = AsyncDoubleBarrier
@@ -47,21 +80,39 @@ class DoubleBarrier(Participant):
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> None:
-        """Wait until all participants have entered, for `timeout` seconds at most (None: no limit).
+        """Enter the barrier, and wait until all participants have entered.
 
-        Without `timeout` it waits as long as `with` does: for the barrier's own `timeout`. Raises NotAcquired when the
-        time is over, or when the others have entered while this participant was cut off from the cluster. If its own
-        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. The waiting
-        goes on through outages, and after one that outlasts the timeout it can be called again.
+        Once the client has reached the cluster, the wait continues through outages. If an outage outlasts the timeout,
+        `enter` can be called again. A participant whose own lease is lost while it waits enters again with a new one.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit. If the argument is left out, the `timeout` of
+                `kv.double_barrier` applies.
+
+        Returns:
+            None, once all participants have entered.
+
+        Raises:
+            NotAcquired: Not all participants entered in time, or the others entered while this participant was cut off
+                from the cluster.
+            LockLost: The lease that was passed as `lease=` was lost.
+            InvalidRequest: This thread or task has already entered through this object.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run_or_abandon(self._async._kv, self._async.enter(timeout))
 
     @own_timeout
     def leave(self, timeout: float | None = None) -> None:
-        """Leave, and wait until all others have left or failed, for `timeout` seconds at most (None: no limit).
+        """Leave the barrier, and wait until all other participants have left or failed.
 
-        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this
-        participant has left all the same. Raises NotHeld when it had not entered.
+        Args:
+            timeout: Seconds to wait at most. None means no limit. If the argument is left out, the `timeout` of
+                `kv.double_barrier` applies.
+
+        Raises:
+            NotAcquired: The others did not leave in time. This participant has left all the same.
+            NotHeld: This participant has not entered.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run_or_abandon(self._async._kv, self._async.leave(timeout))
 

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Mapping, Self
 
-import raftkv.client.process.at_exit  # noqa: F401  # before a program adds handlers of its own
+import raftkv.client.process.at_exit  # noqa: F401  # registers its exit handler before a program registers its own
 from raftkv.client.blocking.verbs import Verbs
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Recipes(Verbs):
-    """A method for every recipe."""
+    """The methods of a client that create recipes, such as locks and queues."""
 
     def lock(
         self,
@@ -37,12 +37,33 @@ class Recipes(Verbs):
         reentrant: bool = False,
         owner: Bytes = b"",
     ) -> "Lock":
-        """A fair lock for all clients that use this name: `with kv.lock("merge") as lock:`; see docs/recipes.md.
+        """Create a lock that is shared by all clients that use the same name.
 
-        `ttl`: seconds until it is released if its holder fails. `timeout`: seconds for which `with` and
-        `acquire()` wait for it (None: no limit). `lease`: a kept lease to use instead of a new one. `shared`: a
-        reader's lock. `reentrant`: the same thread or task can acquire it again. `owner`: a text that other clients
-        see (default: HOST:PID). Raises InvalidRequest.
+        Waiters get the lock in the order in which they asked for it. The client renews the holder's lease in the
+        background. A holder that is paused or cut off for longer than `ttl` loses the lock, so write through `guard()`,
+        or pass `token` to the system that the lock protects.
+
+        Args:
+            name: The name of the lock. Its keys are stored below `NAME/`.
+            ttl: Seconds after which the lock is released if its holder fails.
+            timeout: Seconds for which `with` and `acquire()` wait for the lock. None means no limit.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+            shared: Whether this is a read lock. Readers hold the lock together, and exclude writers.
+            reentrant: Whether the thread or task that holds the lock can acquire it again through this object.
+            owner: A description of the holder that other clients can see. The default is HOST:PID.
+
+        Returns:
+            The lock, which is not acquired yet. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, or `ttl` is not a positive, finite number.
+
+        Examples:
+            >>> with kv.lock("merge", timeout=30) as lock:
+            ...     _ = lock.guard().put("model", "v2")  # refused if the lock was lost
+            ...     print(lock.held)
+            True
         """
         from raftkv.client.blocking.lock import Lock
 
@@ -60,10 +81,35 @@ class Recipes(Verbs):
         lease: LiveLease | None = None,
         owner: str = "",
     ) -> "Semaphore":
-        """A share of a semaphore: `with kv.semaphore("gpu", 8, weight=2):`; see docs/recipes.md.
+        """Create a semaphore, which limits the total weight of its holders across all clients.
 
-        The highest `priority` is next, then the oldest waiter. A smaller request cannot overtake the first one in the
-        queue. Other arguments are those of `lock`. Raises InvalidRequest.
+        The waiter with the highest priority is next, and among equal priorities the oldest. A small request cannot
+        overtake a larger one that is first in the queue.
+
+        Args:
+            name: The name of the semaphore. Its keys are stored below `NAME/`.
+            capacity: The total weight that can be held at once. All clients must give the same number, unless `resize`
+                has changed it.
+            weight: How much of the capacity one acquisition takes.
+            priority: Waiters with a larger number go first.
+            ttl: Seconds after which a share is released if its holder fails.
+            timeout: Seconds for which `with` and `acquire()` wait for a share. None means no limit.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+            owner: A description of the holder that other clients can see. The default is HOST:PID.
+
+        Returns:
+            The semaphore, of which no share is acquired yet. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, `ttl` is not a positive, finite number, or `weight` is not between 1 and
+                `capacity`.
+
+        Examples:
+            >>> with kv.semaphore("gpus", 8, weight=2) as gpus:
+            ...     status = gpus.status()
+            ...     print(status.used, "of", status.capacity)
+            2 of 8
         """
         from raftkv.client.blocking.semaphore import Semaphore
 
@@ -80,16 +126,54 @@ class Recipes(Verbs):
         )
 
     def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Election":
-        """Elects a leader among clients: `campaign`, `proclaim`, `observe`, `resign`; see docs/recipes.md.
+        """Create an election, in which clients choose one leader among themselves.
 
-        The arguments are those of `lock`.
+        Candidates lead in the order in which they began to campaign. Any client can observe the leader without being a
+        candidate.
+
+        Args:
+            name: The name of the election. Its keys are stored below `NAME/`.
+            ttl: Seconds after which the next candidate takes over if the leader fails.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+
+        Returns:
+            The election. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, or `ttl` is not a positive, finite number.
+
+        Examples:
+            >>> election = kv.election("scheduler")
+            >>> with election.lead("host-a"):
+            ...     leader = election.leader()
+            ...     print(leader.value)
+            b'host-a'
         """
         from raftkv.client.blocking.election import Election
 
         return Election(self, name, ttl=ttl, lease=lease)
 
     def barrier(self, name: Bytes) -> "Barrier":
-        """A barrier that clients close and open, and at which others wait while it is closed; see docs/recipes.md."""
+        """Create a barrier that any client can close and open. Clients wait at it while it is closed.
+
+        Args:
+            name: The key that exists while the barrier is closed.
+
+        Returns:
+            The barrier. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty.
+
+        Examples:
+            >>> maintenance = kv.barrier("maintenance")
+            >>> maintenance.close()
+            True
+            >>> maintenance.open()
+            True
+            >>> maintenance.wait(timeout=10)  # returns at once, because the barrier is open
+        """
         from raftkv.client.blocking.barrier import Barrier
 
         return Barrier(self, name)
@@ -103,15 +187,61 @@ class Recipes(Verbs):
         timeout: float | None = None,
         lease: LiveLease | None = None,
     ) -> "DoubleBarrier":
-        """A double barrier: `count` participants enter together, and leave together; see docs/recipes.md."""
+        """Create a double barrier, whose participants begin and end a step together.
+
+        Its block begins when `count` participants have entered, and ends when all of them have left or failed. The same
+        name can be used for one round after another.
+
+        Args:
+            name: The name of the barrier. Its keys are stored below `NAME/`.
+            count: The number of participants.
+            ttl: Seconds after which a participant that has failed is removed.
+            timeout: Seconds for which a participant waits for the others, once to enter and once to leave. None means
+                no limit.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+
+        Returns:
+            The barrier, which is not entered yet. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, `ttl` is not a positive, finite number, or `count` is below 1.
+
+        Examples:
+            >>> with kv.double_barrier("epoch", count=1, timeout=60):
+            ...     print("all participants have entered")
+            all participants have entered
+        """
         from raftkv.client.blocking.barrier import DoubleBarrier
 
         return DoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
 
     def queue(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0) -> "Queue":
-        """A durable queue of items for workers, first in, first out or by priority; see docs/recipes.md.
+        """Open a durable queue of items for workers, ordered by priority and then first in, first out.
 
-        `attempts`: an item that was claimed so often without success is put aside (0: never).
+        One worker at a time claims an item. If that worker fails, another one gets the item, so an item can be
+        processed more than once.
+
+        Args:
+            name: The name of the queue. Its keys are stored below `NAME/`.
+            ttl: Seconds after which the claims of a worker that has failed end.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+            attempts: After this many claims without an acknowledgement, this object moves an item to the list of
+                `failed()` instead of claiming it. 0 means no limit.
+
+        Returns:
+            The queue. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, `ttl` is not a positive, finite number, or `attempts` is negative.
+
+        Examples:
+            >>> with kv.queue("merges") as queue:
+            ...     item_id = queue.put("model-7")
+            ...     with queue.claim(timeout=10) as claim:  # the end of the block acknowledges the item
+            ...         print(claim.text)
+            model-7
         """
         from raftkv.client.blocking.queue import Queue
 
@@ -126,6 +256,9 @@ class Recipes(Verbs):
         Returns:
             The counter. Nothing is sent to the cluster until it is used.
 
+        Raises:
+            InvalidRequest: The name is empty.
+
         Examples:
             >>> visits = kv.counter("visits")
             >>> visits.add(2)
@@ -138,25 +271,78 @@ class Recipes(Verbs):
         return Counter(self, name)
 
     def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Group":
-        """A group of processes and its current members: `join`, `members`, `changes`; see docs/recipes.md."""
+        """Open a group: a list of the processes that have joined it and are still alive.
+
+        Each member needs a group object of its own. A client can list and observe the members without joining.
+
+        Args:
+            name: The name of the group. Each member has the key `NAME/MEMBER`.
+            ttl: Seconds after which a member that has failed is removed.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+
+        Returns:
+            The group, which is not joined yet. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, or `ttl` is not a positive, finite number.
+
+        Examples:
+            >>> servers = kv.group("servers")
+            >>> servers.join("10.0.0.7:8000", member="web-1")
+            b'web-1'
+            >>> [(member.name, member.value) for member in servers.members()]
+            [(b'web-1', b'10.0.0.7:8000')]
+            >>> servers.leave()
+        """
         from raftkv.client.blocking.group import Group
 
         return Group(self, name, ttl=ttl, lease=lease)
 
     def follow(self, prefix: Bytes) -> "Follow":
-        """The keys below a prefix, as a mapping that stays current: `with kv.follow("config/") as config:`.
+        """Keep a local copy of the keys with a prefix, as a read-only mapping that stays current.
 
-        It is followed until `close` or the end of its block, through outages and compactions. The first read raises
-        what `range` does. See docs/client.md.
+        A watch in the background updates the mapping until `close` or the end of its block, also across outages and
+        compactions. The keys are first read when the block begins. Without a block, the blocking client reads them when
+        the mapping is awaited, and the blocking client at the first use. That first read can raise the errors of
+        `range`.
+
+        Args:
+            prefix: The prefix of the keys. The keys of the mapping include it.
+
+        Returns:
+            The mapping from keys to values.
+
+        Examples:
+            >>> _ = kv.put("config/batch_size", "32")
+            >>> with kv.follow("config/") as config:
+            ...     print(config["config/batch_size"])
+            b'32'
         """
         from raftkv.client.recipes.follow import Follow
 
         return Follow(self, prefix)
 
     def pool(self, name: str) -> "Pool":
-        """A pool of resources, such as machines, memory or licences, that the cluster schedules by weight.
+        """Open a pool of resources, such as machines, memory or licences, that the cluster schedules by weight.
 
-        See docs/recipes.md. Raises InvalidRequest.
+        A pool has to be created once, with its method `create`, before clients can acquire resources from it.
+
+        Args:
+            name: The name of the pool.
+
+        Returns:
+            The pool. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is not valid for a pool.
+
+        Examples:
+            >>> pool = kv.pool("training")
+            >>> pool.create({"gpus": 8})
+            >>> with pool.acquire({"gpus": 2}, timeout=10):
+            ...     print("training on 2 GPUs")
+            training on 2 GPUs
         """
         from raftkv.client.blocking.pool import Pool
 
@@ -171,19 +357,58 @@ class Recipes(Verbs):
         worker: str = "",
         resources: Mapping[str, object] | None = None,
     ) -> "Jobs":
-        """Jobs with their workers, states and results; see docs/recipes.md.
+        """Open a queue of jobs. Unlike the items of `queue`, jobs have states, results and a history.
 
-        `worker`: the name of this process in the history of jobs. `resources`: what it has, for jobs that ask for it.
+        Args:
+            name: The name of the queue. Its keys are stored below `NAME/`.
+            ttl: Seconds after which the claims of a worker that has failed end.
+            lease: A lease from `kv.lease` to use instead of one that the object creates with `ttl`. The object never
+                revokes it.
+            worker: The name of this worker in the history of its jobs. The default is HOST:PID.
+            resources: What this worker has, such as `{"gpu": "a100", "mem_gb": 80}`. It claims a job that asks for
+                resources only if it has the same texts and at least the numbers. By default it has none.
+
+        Returns:
+            The queue of jobs. Nothing is sent to the cluster until it is used.
+
+        Raises:
+            InvalidRequest: The name is empty, or `ttl` is not a positive, finite number.
+
+        Examples:
+            >>> with kv.jobs("training") as jobs:
+            ...     job = jobs.submit("train --epochs 3")
+            ...     with jobs.claim(timeout=10) as claim:
+            ...         print(claim.job.payload)
+            ...         _ = claim.complete("loss 0.07")
+            train --epochs 3
         """
         from raftkv.client.blocking.jobs import Jobs
 
         return Jobs(self, name, ttl=ttl, lease=lease, worker=worker, resources=resources)
 
     def rendezvous(self, run_id: str, round_: int = 0, *, ttl: float = 30.0, timeout: float = 300.0) -> "Store":
-        """The store in which the ranks of one round of a run find each other, with the semantics of TCPStore.
+        """Open the store in which the ranks of a distributed run find each other.
 
-        It ends `ttl` seconds after its last participant has stopped. `timeout`: the default timeout of its calls in
-        seconds. See docs/recipes.md. Raises InvalidRequest.
+        The store has the semantics of PyTorch's TCPStore. Each round of a run has its own keys.
+
+        Args:
+            run_id: The name of the run, which all its ranks use.
+            round_: The number of the round. Use a new number when the ranks restart.
+            ttl: Seconds after which the round and its keys are deleted once its last participant has stopped.
+            timeout: The default time limit in seconds of the calls that wait for other ranks, such as `get`.
+
+        Returns:
+            The store of this round.
+
+        Raises:
+            InvalidRequest: `run_id` is empty or has a slash, `round_` is negative, or `ttl` is not a positive,
+                finite number.
+
+        Examples:
+            >>> with kv.rendezvous("run-7") as store:
+            ...     store.set("address/0", "10.0.0.7:29500")
+            ...     print(store.get("address/0"))  # other ranks wait here until the key exists
+            b'10.0.0.7:29500'
         """
         from raftkv.client.blocking.rendezvous import Store
 
@@ -194,10 +419,13 @@ class BaseClient(Remade, Recipes):
     """The base of the blocking client."""
 
     _end_work: Any = None
-    """Set by `work` of jobs. It ends the calls of `work`, or returns False if one of them closes the client later."""
+    """A hook that `work` of a queue of jobs installs, and that `close` calls to stop all calls of `work`.
+
+    The hook returns False if one of those calls will close the client later.
+    """
 
     def _open_engine(self, factory: Factory, options: Options) -> None:
-        """Use a new engine of this factory from now on. An earlier engine is not closed."""
+        """Open an engine with this factory and use it from now on. The previous engine is not closed."""
         remember(self)
         self._is_closed = False
         self._engine_factory = factory
@@ -215,15 +443,19 @@ class BaseClient(Remade, Recipes):
         self.close()
 
     def close(self) -> None:
-        """Release what is still held, and close all connections. Calls in flight end with ClientClosed.
+        """Release everything that the client still holds, and close all its connections.
 
-        First it stops the calls of `work` on its jobs, and waits for their handlers. In a handler it returns at once,
-        and `work` closes the client at its end.
+        Calls in flight end with ClientClosed. If `work` is running on a queue of jobs of this client, `close` first
+        stops it and waits for its handlers. When a handler itself calls `close`, the call returns at once, and `work`
+        closes the client when it ends.
 
-        With asyncio, nothing stays pending in the event loop, and InvalidRequest is raised in another event loop than
-        the client's, unless that one is closed.
+        The asyncio client leaves nothing pending in the event loop.
+
+        Raises:
+            InvalidRequest: The asyncio client is closed from another event loop than its own, and its own loop is not
+                closed yet.
         """
-        closes_now = True  # also when the wait is interrupted
+        closes_now = True  # the client is also closed if the wait for the handlers is interrupted
         try:
             if self._end_work is not None:
                 closes_now = self._end_work(self)
@@ -237,6 +469,9 @@ class BaseClient(Remade, Recipes):
         return f"<{type(self).__name__} {','.join(self.endpoints)}>"
 
     def __reduce__(self) -> Any:
-        """As an equal new client. Raises InvalidRequest if it has a password, unless it is passed to a new process."""
+        """Pickle the client as its arguments, so that unpickling creates an equal new client.
+
+        Raises InvalidRequest if the client has a password, unless it is being passed to a new process.
+        """
         check_login(self._options.login, *self._made_with)
         return super().__reduce__()

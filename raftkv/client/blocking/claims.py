@@ -11,13 +11,13 @@ from raftkv.common.units import Revision
 
 
 class Hold(BlockingHold):
-    """The base of claims and grants."""
+    """The base class of claims on items and jobs, and of the grants of a pool."""
 
     _async: AsyncHold
 
     @property
     def token(self) -> Revision:
-        """The fencing token."""
+        """The fencing token of this claim or grant."""
         return self._async.token
 
     __reduce__ = refuse_pickle
@@ -25,30 +25,51 @@ class Hold(BlockingHold):
 
     @property
     def lost(self) -> "threading.Event":
-        """An event, set when it was taken away, or when its lease has ended or may have expired without a renewal.
+        """An event that is set when this claim or grant is lost.
 
-        An item can be removed, a job can be cancelled or exceed a time limit, and the cluster can end a grant.
-        Giving it up does not set the event.
+        That happens when its lease has ended, or may have expired because no renewal succeeded. It also happens when an
+        item is removed, when a job is cancelled or exceeds a time limit, and when the cluster ends a grant. The event
+        is not set when the holder itself ends the claim or grant.
         """
         return cast("threading.Event", self._async.lost)
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
+        """Seconds from now for which this claim or grant is certain to last, even if no renewal succeeds.
+
+        It can still be taken away earlier, as `lost` describes. The value is 0 once it is lost.
+        """
         return self._async.valid_for
 
     def guard(self, kv: Any = None) -> "Guarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost."""
+        """Make writes conditional on this claim or grant.
+
+        Args:
+            kv: The client, or the result of another `guard`, through which to write. None means this object's client.
+
+        Returns:
+            An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
+            claim or grant has ended.
+
+        Raises:
+            NotHeld: The caller is a forked child of the holder.
+        """
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
 
 class WorkQueue(Blocking):
-    """The base of queues and jobs."""
+    """The base class of the queues of items and of jobs."""
 
     _async: AsyncWorkQueue
 
     def close(self) -> None:
-        """Revoke the lease of the claims. Unfinished items and jobs can be claimed again."""
+        """Revoke the lease of this object's claims, so that other workers can claim its unfinished work.
+
+        A lease that was passed as `lease=` is not revoked, and its claims stay. The object can be used again.
+
+        Raises:
+            InvalidRequest: The asyncio client is used from another event loop than its own.
+        """
         run(self._async.close())
 
     def __enter__(self) -> Self:

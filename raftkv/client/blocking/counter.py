@@ -5,25 +5,54 @@ from raftkv.client.recipes.counter import AsyncCounter
 
 
 class Counter(Blocking):
-    """A signed 64-bit number, initially 0; made by `kv.counter(name)`.
+    """A signed 64-bit integer that starts at 0; made by `kv.counter(name)`.
 
-    It is stored in the key `name` as decimal text.
+    The number is stored as decimal text in the key `name`.
     """
 
     _recipe = AsyncCounter
     _async: AsyncCounter
 
     def add(self, delta: int = 1, *, timeout: float | None = None) -> int:
-        """Add `delta`, which may be negative.
+        """Add to the counter atomically.
 
-        Returns the new number. Raises NotANumber if it does not fit into 64 bits, or the key holds other data.
+        Args:
+            delta: The amount to add, which may be negative.
+            timeout: The time limit of the call in seconds. None uses the client's default.
+
+        Returns:
+            The new number.
+
+        Raises:
+            NotANumber: The result does not fit into 64 bits, or the key holds something other than a number.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.add(delta, timeout=timeout))
 
     def value(self, *, timeout: float | None = None) -> int:
-        """The current number. Raises NotANumber if the key holds other data."""
+        """Read the counter.
+
+        Args:
+            timeout: The time limit of the call in seconds. None uses the client's default.
+
+        Returns:
+            The current number, or 0 if the key does not exist.
+
+        Raises:
+            NotANumber: The key holds something other than a number.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.value(timeout=timeout))
 
     def set(self, number: int, *, timeout: float | None = None) -> None:
-        """Replace the number. Raises InvalidRequest unless it is an integer of 64 bits."""
+        """Replace the number in the counter.
+
+        Args:
+            number: The new number.
+            timeout: The time limit of the call in seconds. None uses the client's default.
+
+        Raises:
+            InvalidRequest: `number` is not an integer that fits into 64 bits.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.set(number, timeout=timeout))

@@ -13,60 +13,138 @@ from raftkv.common.units import Revision
 class Election(Held):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
-    Tasks or threads can share it: each is a candidate.
+    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and
+    `lost`, like the holder of a lock.
     """
 
     _recipe = AsyncElection
     _async: AsyncElection
 
     def campaign(self, value: Bytes | None = None, timeout: float | None = None) -> Revision:
-        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default:
-        HOST:PID).
+        """Become a candidate, and wait until this candidate is the leader.
 
-        The waiting goes on through outages. Returns the fencing token. Raises NotAcquired when the time is over.
+        Once the client has reached the cluster, the wait continues through outages. The candidate leads until it calls
+        `resign` or loses leadership, which sets `lost`.
+
+        Args:
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+            timeout: Seconds to wait at most. None means no limit.
+
+        Returns:
+            The fencing token of this leadership.
+
+        Raises:
+            NotAcquired: The candidate did not become the leader in time, and has withdrawn.
+            LockLost: The lease that was passed as `lease=` was lost.
+            InvalidRequest: This thread or task already leads through this object.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run_or_abandon(self._async._kv, self._async.campaign(value, timeout))
 
     @contextmanager
     def lead(self, value: Bytes | None = None, timeout: float | None = None) -> Iterator["Election"]:
-        """A block that begins with `campaign` and ends with `resign`: `with election.lead("host-a") as leader:`.
+        """Be the leader for the length of a block, which begins with `campaign` and ends with `resign`.
 
-        The end of the block raises LockLost when leadership was lost.
+        The block is not interrupted when leadership is lost. Check `lost`, write through `guard()`, or use
+        `keep_leading`.
+
+        Args:
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+            timeout: Seconds to wait for leadership at most. None means no limit.
+
+        Yields:
+            This election.
+
+        Raises:
+            NotAcquired: The candidate did not become the leader in time.
+            LockLost: Leadership was lost before the end of the block.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         with entered(self._async.lead(value, timeout), self._async._kv):
             yield self
 
     def keep_leading(self, work: Callable[[], T], value: Bytes | None = None) -> T:
-        """Call `work()` as the leader, and campaign and call it again whenever leadership was lost.
+        """Call `work()` as the leader. Whenever leadership is lost, campaign again and call it again.
 
-        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss, and its calls of
-        `asyncio.to_thread` are waited for. A plain function, which the blocking client takes,
-        has to return when `lost` is set. It is also called again after it has raised
-        FencingTokenStale or LockLost because of the loss, or an error of raftkv because the cluster is away or full.
-        `value`: as for `campaign`.
+        `work` should use `guard()` and `lost` of this object. With the blocking client, `work` is cancelled when
+        leadership is lost, and its calls of `asyncio.to_thread` are waited for. With the blocking client, `work` has to
+        return by itself when `lost` is set.
 
-        Resigns and returns its result when `work` returns while it still leads. Other exceptions end the call, too.
-        Raises TypeError for the wrong kind of function, and LockLost if the caller's `lease=` is lost.
+        `work` is also called again if it raises FencingTokenStale or LockLost because leadership was lost, or an error
+        of raftkv because the cluster is unavailable or full. Any other exception ends the leadership and is passed on.
+
+        Args:
+            work: A function without arguments. It must be a coroutine function for the blocking client, and a plain
+                function for the blocking client.
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+
+        Returns:
+            The result of the first call of `work` that returns while this candidate still leads. The candidate has
+            resigned by then.
+
+        Raises:
+            TypeError: `work` is the wrong kind of function for this client, or a generator function.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster has never been reached, or has refused the call.
+
+        Examples:
+            >>> election = kv.election("scheduler")
+            >>> def schedule():
+            ...     election.guard().put("plan", "run model-7")
+            ...     return "planned"
+            >>> election.keep_leading(schedule)
+            'planned'
         """
         return run_or_abandon(
             self._async._kv, self._async.keep_leading(cast("Callable[[], Awaitable[T]]", work), value)
         )
 
     def proclaim(self, value: Bytes, *, timeout: float | None = None) -> None:
-        """Replace the proclaimed value. Raises NotHeld, or FencingTokenStale when leadership was lost."""
+        """Replace the value that this leader proclaims, without a new election.
+
+        Args:
+            value: The new value, which `leader` and `observe` report.
+            timeout: The time limit of the call in seconds. None uses the client's default.
+
+        Raises:
+            NotHeld: The caller has not won the election through this object.
+            FencingTokenStale: Leadership was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.proclaim(value, timeout=timeout))
 
     def resign(self) -> None:
-        """Give up leadership: the next candidate leads. Raises NotHeld, or LockLost when leadership was lost before."""
+        """Give up leadership, so that the next candidate leads.
+
+        During an outage, the request is repeated until it succeeds or the lease has expired.
+
+        Raises:
+            NotHeld: The caller has not won the election through this object.
+            LockLost: Leadership had been lost before, so another candidate may have led meanwhile.
+        """
         run_or_abandon(self._async._kv, self._async.resign())
 
     def leader(self) -> Leader | None:
-        """The current leader, or None."""
+        """Ask the cluster who leads now.
+
+        Returns:
+            The current leader, or None if there is no candidate.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.leader())
 
     def observe(self) -> Iterator[Leader]:
-        """Yield the current leader, or the first one once there is one, then each new leader and each new value.
+        """Iterate over the leaders of the election and the values that they proclaim.
 
-        One that observes so slowly that the cluster has compacted the history goes on with the current leader.
+        Once the client has reached the cluster, the iteration continues through outages. If the observer falls so far
+        behind that the history is compacted, it continues with the current leader.
+
+        Yields:
+            The current leader, as soon as there is one. After that, each new leader and each newly proclaimed value.
+
+        Raises:
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
         return iterate(self._async.observe())

@@ -9,23 +9,44 @@ from raftkv.client.sansio.requests import Bytes
 
 
 class Group(Participant):
-    """A group; made by `kv.group(name)`. Each member needs an object of its own. Observing needs no `join`."""
+    """A group of processes; made by `kv.group(name)`.
+
+    Each member needs an object of its own. `members` and `changes` also work without `join`.
+    """
 
     _recipe = AsyncGroup
     _async: AsyncGroup
 
     def join(self, value: Bytes = b"", *, member: Bytes = b"") -> bytes:
-        """Join the group under the name `member`, or a random one.
+        """Join the group, and stay a member until `leave` or the loss of the lease.
 
-        Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
-        While the cluster is away or full, it waits.
+        Once the client has reached the cluster, the call waits without a limit while the cluster is unavailable or
+        full. A member that has lost its membership can join again.
+
+        Args:
+            value: What other clients see of this member, such as its address.
+            member: The name of this member. By default it gets a random name.
+
+        Returns:
+            The name of this member.
+
+        Raises:
+            InvalidRequest: Another member has this name, or this object has already joined.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
         return run(self._async.join(value, member=member))
 
     def update(self, value: Bytes) -> None:
-        """Replace the value that this member joined with.
+        """Replace the value that other clients see of this member.
 
-        Raises NotHeld, or LeaseNotFound when the membership has ended.
+        Args:
+            value: The new value.
+
+        Raises:
+            NotHeld: This object has not joined the group.
+            LeaseNotFound: The membership has ended. Call `join` again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.update(value))
 
@@ -33,16 +54,38 @@ class Group(Participant):
     """The older name of `update`."""
 
     def leave(self) -> None:
-        """Leave the group. Raises NotHeld."""
+        """Leave the group.
+
+        During an outage, the request is repeated until it succeeds or the lease has expired. It is no error if the
+        membership was lost before.
+
+        Raises:
+            NotHeld: This object has not joined the group.
+        """
         run_or_abandon(self._async._kv, self._async.leave())
 
     def members(self) -> list[GroupMember]:
-        """The current members, in the order in which they joined."""
+        """Ask the cluster for the members of the group.
+
+        Returns:
+            The current members, in the order in which they joined.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.members())
 
     def changes(self) -> Iterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change. This goes on through outages.
+        """Iterate over the changes of the group.
 
-        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        Once the client has reached the cluster, the iteration continues through outages. If the observer falls so far
+        behind that the history is compacted, it continues with the current members.
+
+        Yields:
+            The list of the current members in the order in which they joined, and the whole list again after each
+            change.
+
+        Raises:
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
         return iterate(self._async.changes())

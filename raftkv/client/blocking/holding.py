@@ -11,68 +11,107 @@ from raftkv.common.units import Revision
 
 
 class Participant(Blocking):
-    """A recipe in which each task or thread has a key on a lease. The base of double barriers and groups, too."""
+    """The base class of the recipes in which each task or thread has a key on a lease.
+
+    Double barriers and groups derive from it directly.
+    """
 
     _async: AsyncParticipant
 
     @property
     def lost(self) -> "threading.Event":
-        """An event, set when its key was deleted or overwritten, or its lease has ended or may have expired.
+        """An event that is set when the caller loses what it holds through this object.
 
-        A release does not set it. Raises NotHeld.
+        That happens when its key is deleted or overwritten, or when its lease has ended or may have expired. A release
+        by the holder does not set the event.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         return cast("threading.Event", self._async.lost)
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, even if no renewal succeeds, unless it is taken away.
+        """Seconds from now for which the hold is certain to last, even if no renewal succeeds.
 
-        0 once it is lost. Raises NotHeld.
+        Another client can still end it earlier by deleting its key or revoking its lease. The value is 0 once the hold
+        is lost.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         return self._async.valid_for
 
 
 class Held(Participant):
-    """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
+    """The base class of locks, semaphores and elections, whose holders have a fencing token."""
 
     _async: AsyncHeld
 
     @property
     def held(self) -> bool:
-        """Whether this object has acquired it and not yet released it. It may have been lost since: see `lost`.
+        """Whether the caller has acquired the lock, share or leadership through this object, and not released it.
 
-        False in forked children.
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
         """
         return self._async.held
 
     @property
     def token(self) -> Revision:
-        """The fencing token. It is larger than those of all earlier holders. Raises NotHeld."""
+        """The fencing token of this hold, which is larger than the tokens of all earlier holders.
+
+        Pass it to other systems, so that they can refuse the requests of an earlier holder.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
         return self._async.token
 
     @property
     def key(self) -> bytes:
-        """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
+        """The key that represents this hold in the cluster. Deleting the key ends the hold.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
         return self._async.key
 
     def guard(self, kv: Any = None) -> "Guarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
+        """Make writes conditional on this hold.
 
-        Raises NotHeld.
+        Args:
+            kv: The client, or the result of another `guard`, through which to write. None means this object's client.
+
+        Returns:
+            An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
+            hold is lost or released.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
     def break_hold(self, token: Revision) -> bool:
-        """End the hold with this fencing token, whichever client has it. Returns False if there is none (any more).
+        """End the hold that has this fencing token, whichever client has it.
 
-        Its holder's `lost` is set, its guarded writes are refused, and the next waiter goes on at once. A later hold
-        has another token, so a late call ends nothing else. A waiter with this token joins the queue again at its end.
+        The holder's `lost` is set, its guarded writes are refused, and the next waiter proceeds at once. A later hold
+        has another token, so a call that comes too late ends nothing else. If the token is that of a waiter for a lock
+        or an election, the waiter joins the queue again at the back.
+
+        Args:
+            token: The fencing token of the hold.
+
+        Returns:
+            True if the hold was ended, and False if no hold has this token.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.break_hold(token))
 
 
 class Acquirable(Held):
-    """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
+    """The base class of locks and semaphores, which are used like a threading.Lock."""
 
     _async: AsyncAcquirable
 
@@ -84,24 +123,40 @@ class Acquirable(Held):
 
     @own_timeout
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision:
-        """Wait for the lock or the share, for `timeout` seconds at most (None: no limit; 0: only if it is free).
+        """Acquire the lock, or a share of the semaphore, and wait for it if necessary.
 
-        Without `timeout` it waits as long as `with` does: for the object's own `timeout`. Returns the fencing token.
-        Raises NotAcquired when the time is over. Raises InvalidRequest when this thread or task already holds it
-        through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
-        Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
-        lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
-        Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
-        until the timeout, it raises the error of that, such as Unreachable, and not NotAcquired.
+        Whenever the call raises, the caller has left the queue. A lock or share that was lost can be acquired again. If
+        the object's own lease is lost during the wait, the caller joins the queue again at the back.
 
-        With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
+        Once the client has reached the cluster, the wait continues while the cluster is unavailable or full. If that
+        lasts until the timeout, the call raises the error of the outage, such as Unreachable, instead of NotAcquired.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
+                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies.
+            blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
+
+        Returns:
+            The fencing token. With `blocking=False`, whether the lock or share was acquired.
+
+        Raises:
+            NotAcquired: The lock or share was not free in time.
+            InvalidRequest: This thread or task already holds it through this object, and it is not a re-entrant lock.
+                Or the semaphore exists with another capacity.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run_or_abandon(self._async._kv, self._async.acquire(timeout, blocking=blocking))
 
     def release(self) -> None:
-        """Release it. During an outage this is repeated until it succeeds or the lease has expired.
+        """Release the lock, or the share of the semaphore.
 
-        Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
+        During an outage, the request is repeated until it succeeds or the lease has expired. A re-entrant lock becomes
+        free when it has been released as often as it was acquired.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+            LockLost: The lock or share had been lost before, so others may have held it meanwhile.
         """
         run_or_abandon(self._async._kv, self._async.release())
 

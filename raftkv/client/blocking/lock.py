@@ -9,16 +9,24 @@ from raftkv.client.recipes.lock import AsyncLock, Holder
 
 
 class Lock(Acquirable):
-    """A lock, identified by its name; made by `kv.lock(name)`. Tasks or threads can share it: each is an owner."""
+    """A fair lock with a fencing token; made by `kv.lock(name)`.
+
+    Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
+    unless the block has raised an exception itself. Tasks or threads can share the object, and each of them is then a
+    separate owner.
+    """
 
     _recipe = AsyncLock
     _async: AsyncLock
 
     @property
     def at_risk(self) -> "threading.Event":
-        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish.
+        """An event that is set while a renewal of the lock's lease is overdue.
 
-        Raises NotHeld.
+        It is an early warning, which leaves the holder time to finish before the lock is lost.
+
+        Raises:
+            NotHeld: The lock was not acquired.
         """
         return cast("threading.Event", self._async.at_risk)
 
@@ -26,16 +34,33 @@ class Lock(Acquirable):
     """The older name of `at_risk`."""
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. It looks at what `valid_for` knows."""
+        """Raise an error unless the lock is still held, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The lock is lost, or its lease may have expired.
+            NotHeld: The lock was not acquired.
+        """
         self._async.check()
 
     def locked(self) -> bool:
-        """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
+        """Ask the cluster whether any client holds the lock. In contrast, `held` is only about this object.
+
+        Returns:
+            True if the lock is held now, by a writer or by readers.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.locked())
 
     def queue(self) -> list[Holder]:
-        """The holders of the lock and then the waiters, in order.
+        """List who holds the lock and who waits for it.
 
-        If nobody uses the lock, but an election of the same name, its leader and candidates.
+        Returns:
+            The holders and then the waiters, in order. If nobody uses the lock but an election has the same name, the
+            list has the leader and the candidates of that election.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.queue())

@@ -8,10 +8,11 @@ from raftkv.client.recipes.queue import AsyncClaim, AsyncQueue, Item, Payload
 
 
 class Claim(Hold):
-    """A claimed item.
+    """A worker's claim on an item of a queue; returned by `claim`.
 
-    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
-    exception. An item whose claim the program drops without either returns to the queue within `ttl` seconds.
+    Its `with` block acknowledges the item when it ends normally or by `sys.exit(0)`. Any other exception returns the
+    item to the queue. If the program drops the claim without `ack` or `nack`, the item returns to the queue within
+    `ttl` seconds, unless the queue was given a `lease=`.
     """
 
     _async: AsyncClaim
@@ -23,7 +24,7 @@ class Claim(Hold):
 
     @property
     def attempt(self) -> int:
-        """How often the item was claimed, this time included."""
+        """How often the item has been claimed, including this claim."""
         return self._async.attempt
 
     @property
@@ -33,25 +34,49 @@ class Claim(Hold):
 
     @property
     def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        """The value of the item, decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not UTF-8.
+        """
         return self._async.text
 
     def json(self) -> Any:
-        """The value, parsed as JSON. Raises ValueError if it is none."""
+        """Parse the value of the item as JSON.
+
+        Returns:
+            The parsed value.
+
+        Raises:
+            ValueError: The value is not JSON.
+        """
         return self._async.json()
 
     def ack(self) -> None:
-        """Acknowledge the item: remove it from the queue. During an outage this is repeated while the claim is valid.
+        """Acknowledge the item, which removes it from the queue.
 
-        Raises NotHeld the second time, LockLost when the claim was lost before, and the error of the last attempt when
-        the outage has outlasted the claim.
+        During an outage, the request is repeated for as long as the claim is valid.
+
+        Raises:
+            NotHeld: The item was already acknowledged or returned.
+            LockLost: The claim had been lost before, so another worker may get the item.
+            RaftKVError: An outage has outlasted the claim, or the cluster has refused the call.
         """
         run(self._async.ack())
 
     def nack(self, *, delay: float = 0.0) -> None:
-        """Return the item to the queue, where any worker can claim it at once, or after `delay` seconds.
+        """Return the item to the queue, so that any worker can claim it again.
 
-        It is repeated, and raises, as `ack` does.
+        During an outage, the request is repeated for as long as the claim is valid.
+
+        Args:
+            delay: Seconds for which no worker can claim the item. With 0 it is available at once.
+
+        Raises:
+            NotHeld: The item was already acknowledged or returned.
+            LockLost: The claim had been lost before, so another worker may get the item.
+            InvalidRequest: `delay` is negative or not finite.
+            RaftKVError: An outage has outlasted the claim, or the cluster has refused the call.
         """
         run(self._async.nack(delay=delay))
 
@@ -63,54 +88,121 @@ class Claim(Hold):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        # A forked child that exits through this block leaves the claim to its parent.
         run(self._async.__aexit__(kind, error, trace))
 
 
 class Queue(WorkQueue):
-    """A queue of items for workers; made by `kv.queue(name)`.
+    """A durable queue of items for workers; made by `kv.queue(name)`.
 
-    All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
+    Iterating over the queue claims one item after another, without end. All claims of one object share a lease, which
+    `close` or the end of the queue's `with` block revokes.
     """
 
     _recipe = AsyncQueue
     _async: AsyncQueue
 
     def put(self, value: Payload, *, priority: int = 0, timeout: float | None = None) -> bytes:
-        """Append an item. Text and bytes are stored as they are, and other values as JSON: see `json` of a claim.
+        """Add an item to the queue.
 
-        Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest, and TypeError for
-        None and for what JSON cannot express.
+        Args:
+            value: Text and bytes are stored as they are. Dicts, lists, tuples and numbers are stored as JSON, which
+                `json()` of a claim parses.
+            priority: Items with a larger number are claimed first. It must be between -10**9 and 10**9.
+            timeout: The time limit in seconds for each of the two requests. None uses the client's default.
+
+        Returns:
+            The id of the item.
+
+        Raises:
+            InvalidRequest: The priority is out of range, or the value is too large.
+            TypeError: The value is None, or cannot be expressed as JSON.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return run(self._async.put(value, priority=priority, timeout=timeout))
 
     def __iter__(self) -> Iterator[Claim]:
-        """Claim one item after the other, for ever: `for item in queue: with item: ...`."""
+        """Claim one item after another, without end: `for item in queue: with item: ...`."""
         return (Claim(each, self._kv) for each in iterate(self._async.__aiter__()))
 
     def claim(self, timeout: float | None = None) -> Claim:
-        """Claim the next item; wait for one for `timeout` seconds at most (None: no limit; 0: do not wait).
+        """Claim the next item, and wait for one if there is none.
 
-        The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
-        the item. The waiting goes on through outages. Raises NotAcquired when there was no item in time.
+        The claim lasts until `ack`, `nack`, or the end of this object's lease. Unless the item was acknowledged,
+        another worker can then claim it. Once the client has reached the cluster, the wait continues through outages.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 does not wait.
+
+        Returns:
+            The claim. The call can also begin a block, as in `with queue.claim() as claim:`.
+
+        Raises:
+            NotAcquired: There was no unclaimed item in time.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return Claim(run(self._async.claim(timeout)), self._kv)
 
     def items(self) -> list[Item]:
-        """All items, in queue order."""
+        """List the items in the queue, including those that are claimed.
+
+        Returns:
+            The items, ordered by priority and then by age. Failed items are not included.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.items())
 
     def failed(self) -> list[Item]:
-        """The items that were claimed `attempts` times without success. No worker gets them."""
+        """List the items that were claimed `attempts` times without being acknowledged.
+
+        No worker gets these items until `retry` returns them to the queue.
+
+        Returns:
+            The failed items, ordered by priority and then by age.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.failed())
 
     def retry(self, item: bytes) -> bool:
-        """Return a failed item to the queue by its id. Returns whether it existed."""
+        """Return a failed item to the queue, with its count of attempts reset.
+
+        Args:
+            item: The id of the item.
+
+        Returns:
+            True if the item was returned, and False if no failed item has this id.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.retry(item))
 
     def length(self) -> int:
-        """The number of items, claimed ones included."""
+        """Count the items in the queue.
+
+        Returns:
+            The number of items, including those that are claimed, but not those that have failed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.length())
 
     def remove(self, item: bytes) -> bool:
-        """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
+        """Remove an item, whether it is waiting, claimed or failed. A worker that has claimed it loses its claim.
+
+        Args:
+            item: The id of the item.
+
+        Returns:
+            True if the item existed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.remove(item))

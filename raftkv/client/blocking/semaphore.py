@@ -6,23 +6,39 @@ from raftkv.client.recipes.semaphore import AsyncSemaphore, SemaphoreStatus
 
 
 class Semaphore(Acquirable):
-    """A share of a semaphore; made by `kv.semaphore(name, capacity)`.
+    """A semaphore with weights and priorities; made by `kv.semaphore(name, capacity)`.
 
-    Tasks or threads can use it together: each gets a share.
+    Its `with` block acquires and releases a share. The end of the block raises LockLost if the share was lost
+    meanwhile, unless the block has raised an exception itself. Tasks or threads can use the same object, and each of
+    them then gets a share of its own.
     """
 
     _recipe = AsyncSemaphore
     _async: AsyncSemaphore
 
     def resize(self, capacity: int) -> None:
-        """Change the capacity for all clients, whatever capacity they were made with.
+        """Change the capacity for all clients, whichever capacity they gave to `kv.semaphore`.
 
-        Holders keep their shares, also when they exceed it. Raises InvalidRequest.
+        Current holders keep their shares, even if together they exceed the new capacity.
+
+        Args:
+            capacity: The new total weight that can be held at once.
+
+        Raises:
+            InvalidRequest: The capacity is below 1.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.resize(capacity))
 
     def status(self) -> SemaphoreStatus:
-        """The capacity, the holders, and the waiters in order."""
+        """Ask the cluster for the state of the semaphore.
+
+        Returns:
+            The capacity, the holders, and the waiters in order, all at one revision.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.status())
 
     standing = status

@@ -5,5 +5,5 @@ Recipes also use private methods of the client. Pools and the rendezvous store s
 kept leases with `_reuse`, `_end`, `_drop` and `_abandon`. The adapter of the blocking client uses `_commit`.
 
 Each recipe is written once, as coroutines, and serves both the asyncio and the blocking client (base/adapter.py).
-docs/recipes.md describes them for users; each module's header explains how its recipe works.
+The manual describes the recipes for users. Each module's header explains how its recipe works.
 """

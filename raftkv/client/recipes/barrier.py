@@ -1,15 +1,9 @@
-"""Barriers: a gate that clients close and open, and a double barrier that all participants enter and leave together.
+"""A barrier that clients close and open (it is closed while its key exists), and a double barrier.
 
-The gate is one key: it is closed while the key exists.
-
-In a double barrier each participant has a key on its lease, which ends in the number of participants for the console.
-The participant that counts them all writes `ready`, which the others wait for. On the way out, the participant that
-finds no keys left deletes `ready`. None can enter while `ready` of an earlier round exists, so one name serves round
-after round. What a failed round left behind is removed by the next one, in a transaction that requires that no
-participant is left.
-
-The key of a participant that was cut off from the cluster may outlive its lost lease for a while. The transaction that
-puts its next key deletes that one, so that nobody is counted twice.
+In a double barrier, each participant has a key on its lease. The key ends in the number of participants, for the
+console. The participant that finds all keys present writes `ready`, which the others wait for. On leaving, the
+participant that finds no keys left deletes `ready`. Nobody can enter while `ready` of an earlier round exists, so one
+name serves many rounds. If a failed round left `ready` behind, the next round deletes it once no participant is left.
 
 `blocking/barrier.py` forwards to this file.
 """
@@ -34,33 +28,66 @@ from raftkv.errors import Compacted, InvalidRequest, NotAcquired, RaftKVError
 
 
 class AsyncBarrier(Remade):
-    """A gate that is open or closed; made by `kv.barrier(name)`. It is closed while the key `name` exists."""
+    """A barrier that is either open or closed; made by `kv.barrier(name)`.
+
+    The barrier is closed while the key `name` exists. Any client can close or open it.
+    """
 
     def __init__(self, kv: ClientOperations, name: Bytes) -> None:
+        # The call only checks that the name is not empty.
         prefix_of(name)
         self._kv = kv
         self._name = as_bytes(name)
 
     async def close(self, *, lease: LeaseId = 0) -> bool:
-        """Close it: `wait` blocks from now on.
+        """Close the barrier, so that `wait` blocks from now on.
 
-        With the id of a `lease`, it opens when that lease ends. Returns False if it was closed already.
+        Args:
+            lease: The id of a lease at whose end the barrier opens by itself. With 0 it stays closed until `open`.
+
+        Returns:
+            True if this call has closed the barrier. False if it was closed already, and then `lease` has no effect.
+
+        Raises:
+            LeaseNotFound: The lease does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         put = Put(self._name, "", lease=lease)
         return (await self._kv.txn().if_(missing(self._name)).then(put).commit()).succeeded
 
     async def open(self) -> bool:
-        """Open it: every `wait` returns. Returns False if it was open already."""
+        """Open the barrier, so that every `wait` returns.
+
+        Returns:
+            True if this call has opened the barrier, and False if it was open already.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return bool(await self._kv.delete(self._name))
 
     async def is_closed(self) -> bool:
-        """Whether it is closed."""
+        """Ask the cluster whether the barrier is closed.
+
+        Returns:
+            True if the barrier is closed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await self._kv.get_kv(self._name) is not None
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Wait until it is open, for `timeout` seconds at most (None: no limit; 0: only test it).
+        """Wait until the barrier is open.
 
-        Raises NotAcquired when the time is over.
+        Once the client has reached the cluster, the wait continues through outages.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 only tests whether the barrier is open.
+
+        Raises:
+            NotAcquired: The barrier did not open in time.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         if timeout == 0 and not await self.is_closed():
             return
@@ -71,23 +98,25 @@ class AsyncBarrier(Remade):
 
 
 class _Arrival:
-    """What one call of `enter` keeps from attempt to attempt."""
+    """The state that one call of `enter` keeps between its attempts."""
 
     def __init__(self, former: list[bytes]) -> None:
         self.former = former
-        """Keys that the participant may still have."""
+        """The keys of earlier attempts that may still exist."""
         self.tried: set[bytes] = set()
         """All keys that this call has tried to write."""
         self.began_at: Revision = 0
+        """The revision at which the call began, or 0 before its first read."""
 
 
 class AsyncDoubleBarrier(AsyncParticipant):
     """A barrier that `count` participants enter and leave together; made by `kv.double_barrier(name, count)`.
 
-    Tasks or threads can share it: each is a participant.
+    Its `with` block calls `enter` at the start and `leave` at the end. Tasks or threads can share the object, and each
+    of them is then a participant.
     """
 
-    _revokes_lost_lease = False  # its key shows that the participant was counted
+    _revokes_lost_lease = False  # the key on a lost lease is the proof that the participant was counted
 
     def __init__(
         self,
@@ -107,19 +136,28 @@ class AsyncDoubleBarrier(AsyncParticipant):
         self._ready = self._prefix + b"ready"
         self._count = count
         self._former_keys: list[bytes] = []
-        """Keys that a participant may still have, from attempts to enter that an outage has ended.
-
-        The next attempt takes them over.
-        """
+        """Keys that may still exist from calls of `enter` that an outage has ended. The next call replaces them."""
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> Coroutine[Any, Any, None]:
-        """Wait until all participants have entered, for `timeout` seconds at most (None: no limit).
+        """Enter the barrier, and wait until all participants have entered.
 
-        Without `timeout` it waits as long as `with` does: for the barrier's own `timeout`. Raises NotAcquired when the
-        time is over, or when the others have entered while this participant was cut off from the cluster. If its own
-        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. The waiting
-        goes on through outages, and after one that outlasts the timeout it can be called again.
+        Once the client has reached the cluster, the wait continues through outages. If an outage outlasts the timeout,
+        `enter` can be called again. A participant whose own lease is lost while it waits enters again with a new one.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit. If the argument is left out, the `timeout` of
+                `kv.double_barrier` applies.
+
+        Returns:
+            None, once all participants have entered.
+
+        Raises:
+            NotAcquired: Not all participants entered in time, or the others entered while this participant was cut off
+                from the cluster.
+            LockLost: The lease that was passed as `lease=` was lost.
+            InvalidRequest: This thread or task has already entered through this object.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         # The participant is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
         return self._enter(self._holdings.enter(), timeout)
@@ -133,13 +171,14 @@ class AsyncDoubleBarrier(AsyncParticipant):
             raise
 
     async def _join(self, arrival: _Arrival, place: Place, deadline: Deadline) -> None:
-        """Wait until all have entered."""
+        """Write this participant's key, and wait until all participants have entered. Raises NotAcquired."""
         lease, former = place.lease, arrival.former
         place.key = place.key or self._members + f"{lease.new_name()}-{self._count}".encode()
         arrival.began_at = arrival.began_at or (await read(self._kv, Get(self._ready)))[0].revision
         arrival.tried.add(place.key)
         is_inside = bool(place.token) or await self._arrive(place, former, deadline)
-        # If its round is over, it would wait for participants that have left.
+        # A participant that needed a second key may have been counted with its first one. If that round is over, the
+        # participant would now wait for others that have already left.
         if is_inside and len(arrival.tried) > 1 and await self._has_missed_round(arrival, place.token):
             former.clear()
             raise self._cut_off_error()
@@ -149,7 +188,10 @@ class AsyncDoubleBarrier(AsyncParticipant):
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
 
     async def _has_missed_round(self, arrival: _Arrival, arrived_at: Revision) -> bool:
-        """Whether a round has counted an earlier key of this participant, and has ended. Only the history shows it."""
+        """Whether a round has counted an earlier key of this participant, and has ended since.
+
+        The keys of that round are gone, so this replays the history. If that is compacted, the answer is False.
+        """
         present: set[bytes] = set()
         is_counted = False
         with suppress(Compacted):
@@ -174,10 +216,16 @@ class AsyncDoubleBarrier(AsyncParticipant):
 
     @own_timeout
     async def leave(self, timeout: float | None = None) -> None:
-        """Leave, and wait until all others have left or failed, for `timeout` seconds at most (None: no limit).
+        """Leave the barrier, and wait until all other participants have left or failed.
 
-        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this
-        participant has left all the same. Raises NotHeld when it had not entered.
+        Args:
+            timeout: Seconds to wait at most. None means no limit. If the argument is left out, the `timeout` of
+                `kv.double_barrier` applies.
+
+        Raises:
+            NotAcquired: The others did not leave in time. This participant has left all the same.
+            NotHeld: This participant has not entered.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self._leave_together(*self._held(), Deadline(timeout))
 
@@ -193,6 +241,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
 
     async def _wait_until_empty(self, deadline: Deadline) -> None:
+        """Wait until the round has ended, and end it if no participant is left. Raises NotAcquired at the deadline."""
         while True:
             (found,) = await read(self._kv, newest(self._members, 1))
             if not found.kvs:
@@ -201,6 +250,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
             last = found.kvs[0].key
             if await wait_keys(self._kv, [last, self._ready], until="deleted", any=True, deadline=deadline) is None:
                 raise NotAcquired(f"not all participants left barrier {self._name!r} in time")
+            # If another participant has ended the round, any keys that exist now belong to the next round.
             if await self._kv.get_kv(self._ready) is None:
                 return
 
@@ -213,13 +263,14 @@ class AsyncDoubleBarrier(AsyncParticipant):
         if error is None or is_interrupt(error):
             await self._end_block(error)
         elif (found := self._holdings.exit_block()) is not None:
-            # The program's own exception waits for the others, but not for the end of an outage.
+            # After an exception in the block, the participant still waits for the others to leave, but it does not wait
+            # for an outage to end.
             with suppress(RaftKVError):
                 await self._leave(*found, waits=False)
                 await self._wait_until_empty(Deadline(self._timeout))
 
     async def _arrive(self, place: Place, former: list[bytes], deadline: Deadline) -> bool:
-        """Put this participant's key once the previous round has ended. False when the deadline passed."""
+        """Put this participant's key once the previous round has ended. Returns False if the deadline passes first."""
         while True:
             if await self._put(place, former, missing(self._ready)):
                 return True
@@ -228,7 +279,9 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 for counted in list(former):
                     if await self._put(place, former, exists(counted)):
                         return True
-                is_cut_off = former != [place.key]  # otherwise only a write has failed, and it waits for the next round
+                # If the only former key is the current one, a write has merely failed, and the participant waits for
+                # the next round.
+                is_cut_off = former != [place.key]
                 former.clear()
                 if is_cut_off:
                     raise self._cut_off_error()
@@ -241,11 +294,15 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 return False
 
     async def _put(self, place: Place, former: list[bytes], condition: Compare) -> bool:
-        """Put this participant's key in place of its former ones, if the condition holds."""
+        """Replace this participant's former keys by its current one if the condition holds. Returns whether it held.
+
+        The key of a participant that was cut off may outlive its lost lease for a while. One transaction deletes that
+        key and puts the new one, so that no participant is counted twice.
+        """
         key, before = place.key, list(former)
         deletes = [Delete(each) for each in former if each != key]
         if key not in former:
-            former.append(key)  # also if the outcome stays unknown
+            former.append(key)  # before the request, because its outcome may stay unknown
         put = Put(key, process_name(), lease=place.lease.id)
         done = await self._kv.txn().if_(condition).then(*deletes, put, Get(key)).commit()
         former[:] = [key] if done.succeeded else before
@@ -254,7 +311,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
         return done.succeeded
 
     async def _wait_for_all(self, lease: LeaseHandle, deadline: Deadline) -> bool:
-        """Wait for `ready`, or write it if all are there. False when the deadline passed."""
+        """Write `ready` if all participants are present, or else wait for it. Returns False at the deadline."""
         (found,) = await read(self._kv, Range(prefix=self._members, count_only=True))
         if found.count >= self._count:
             await self._kv.txn().if_(missing(self._ready)).then(Put(self._ready, "")).else_(Get(self._ready)).commit()

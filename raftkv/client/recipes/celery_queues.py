@@ -1,7 +1,7 @@
-"""What an operator sees of Celery's queues: their lengths, their oldest messages, and who holds what.
+"""Reads Celery's queues for operators: their lengths, their oldest messages, and which worker holds which message.
 
-It only reads, and needs neither Celery nor kombu. The keys are described in integrations/celery/receiver.py. Of a
-message only the headers are used: its body, which may be a pickle, is never decoded.
+This module only reads, and needs neither Celery nor kombu. The keys are described in integrations/celery/receiver.py.
+Only the headers of a message are used. Its body, which may be a pickle, is never decoded.
 """
 
 import re
@@ -25,7 +25,7 @@ from raftkv.wire.commands import prefix_range_end
 
 DEFAULT_PREFIX: Final = b"celery/"
 PAGE_KEYS: Final = 200
-MESSAGES_PER_READ: Final = 4  # each may be as large as a request
+MESSAGES_PER_READ: Final = 4  # each message may be as large as a whole request
 TEXT_CHARACTERS_MAX: Final = 200
 
 _NAME: Final = rb"[\w.~@:%-]+"
@@ -48,18 +48,24 @@ _EVIDENCE: Final = re.compile(
 
 
 class CeleryQueue(NamedTuple):
-    """The figures of one queue. They are read in several steps, so a message that moves meanwhile may be miscounted."""
+    """The figures of one queue. They take several reads, so a message that moves meanwhile may be miscounted.
+
+    Attributes:
+        prefix: The prefix of the broker's keys, including its final slash.
+        name: The name of the queue.
+        waiting: The number of messages that no worker has taken.
+        held: The number of messages that workers have taken and not acknowledged, including workers that have failed.
+        oldest_sent_s: When the oldest waiting message was sent, in seconds since 1970 by its sender's clock. None if no
+            message waits.
+        is_temporary: Whether the queue ends with its consumer, as the queues for replies and events do.
+    """
 
     prefix: bytes
-    """With its last slash."""
     name: str
     waiting: int
     held: int
-    """Taken by a worker and not acknowledged. This includes the messages of workers that have failed."""
     oldest_sent_s: float | None
-    """When the oldest waiting message was sent, by its sender's clock, in seconds since 1970. None: none waits."""
     is_temporary: bool
-    """It ends with its consumer, as the queues for replies and events do."""
 
     def oldest_age_s(self, now_s: float) -> float:
         """How long the oldest message has waited; 0 if none waits, or if its sender's clock is ahead."""
@@ -67,22 +73,31 @@ class CeleryQueue(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """A connection that holds messages of a queue."""
+    """A connection that holds messages of a queue.
+
+    Attributes:
+        name: HOST:PID of its process.
+        lease: The id of its lease.
+        is_alive: Whether its lease still exists. If not, its messages return to the queue as soon as any worker with
+            this prefix runs.
+        held: The number of messages of the queue that it holds.
+    """
 
     name: str
-    """HOST:PID."""
     lease: int
     is_alive: bool
-    """If not, its messages return to the queue as soon as any worker of the prefix runs."""
     held: int
 
 
 class HeldMessage(NamedTuple):
-    """`task`, `task_id` and `eta` are None if the headers do not have them."""
+    """A message that a worker has taken and not acknowledged.
+
+    `task`, `task_id` and `eta` come from the headers, and are None if they are missing there.
+    """
 
     holder: Holder
     revision: Revision
-    """At which it was taken."""
+    """The revision at which the worker took the message."""
     sent_s: float
     task: str | None
     task_id: str | None
@@ -95,16 +110,16 @@ class QueueDetails(NamedTuple):
     queue: CeleryQueue
     holders: Sequence[Holder]
     messages: Sequence[HeldMessage]
-    """Those that are held longest, among the first PAGE_KEYS of each holder."""
+    """The messages that have been held longest, chosen among the first PAGE_KEYS of each holder."""
 
 
 class _Folder(NamedTuple):
-    """The messages whose keys differ only in their ids."""
+    """A set of messages whose keys differ only in their ids. `start` is their common prefix."""
 
     start: bytes
     size: int
     firsts: Sequence[KeyValue]
-    """Without values. All of them, unless they fill a page."""
+    """The keys of the messages, without values. If they fill a page, this is only the first page."""
 
 
 async def find_celery_prefixes(kv: ClientOperations) -> list[bytes]:
@@ -123,7 +138,7 @@ async def find_celery_prefixes(kv: ClientOperations) -> list[bytes]:
 
 
 def _behind_table(key: bytes, prefixes: set[bytes]) -> bytes:
-    """The end of the messages or results that the key belongs to, if its prefix is known. Otherwise empty."""
+    """If `key` is a message or a result below a known prefix, return the key after its table, else b""."""
     for match in re.finditer(rb"/(?=[qru]/)", key):
         if key[: match.end()] in prefixes:
             return prefix_range_end(key[: match.end() + 2])
@@ -131,6 +146,7 @@ def _behind_table(key: bytes, prefixes: set[bytes]) -> bytes:
 
 
 async def _is_evidence(kv: ClientOperations, match: re.Match[bytes]) -> bool:
+    """Whether the value of a key that matches _EVIDENCE confirms that Celery has written it."""
     (found,) = await read(kv, Get(match[0]))
     if not found.kvs:
         return False
@@ -143,7 +159,10 @@ async def _is_evidence(kv: ClientOperations, match: re.Match[bytes]) -> bool:
 
 
 async def read_queues(kv: ClientOperations, prefix: bytes) -> list[CeleryQueue]:
-    """The queues below a prefix that have a message or are declared to last, by name. Raises PermissionDenied."""
+    """The queues below a prefix that have messages or are declared durable, sorted by name.
+
+    Raises PermissionDenied.
+    """
     held = Counter[bytes]()
     async for folder in _folders(kv, prefix + b"u/", _HELD):
         held[folder.start.split(b"/")[-2]] += folder.size
@@ -156,13 +175,17 @@ async def read_queues(kv: ClientOperations, prefix: bytes) -> list[CeleryQueue]:
     for part in {*held, *waiting, *lasting}:
         size, sent_s = waiting.get(part, (0, None))
         name = unquote(part.decode())
+        # Skip names that our transport would have encoded differently: another program has written them.
         if _part(name) == part:
             queues.append(CeleryQueue(prefix, name, size, held[part], sent_s, part in temporary - lasting))
     return sorted(queues, key=lambda queue: queue.name)
 
 
 async def read_details(kv: ClientOperations, prefix: bytes, name: str, messages_max: int) -> QueueDetails | None:
-    """One queue with at most `messages_max` held messages; None if there is none. Raises PermissionDenied."""
+    """Read one queue with at most `messages_max` of its held messages. Returns None if there is no such queue.
+
+    Raises PermissionDenied.
+    """
     queue = next((queue for queue in await read_queues(kv, prefix) if queue.name == name), None)
     if queue is None:
         return None
@@ -184,7 +207,7 @@ async def read_details(kv: ClientOperations, prefix: bytes, name: str, messages_
 
 
 async def busiest_queues(kv: ClientOperations, prefixes: Iterable[bytes], queues_max: int) -> list[CeleryQueue]:
-    """Those lasting queues that have the most messages, by prefix and name."""
+    """The `queues_max` durable queues with the most messages, sorted by prefix and name."""
     chosen: list[CeleryQueue] = []
     for prefix in sorted(prefixes):
         chosen += [queue for queue in await read_queues(kv, prefix) if not queue.is_temporary]
@@ -193,7 +216,7 @@ async def busiest_queues(kv: ClientOperations, prefixes: Iterable[bytes], queues
 
 
 async def _folders(kv: ClientOperations, table: bytes, shape: re.Pattern[bytes]) -> AsyncIterator[_Folder]:
-    """The folders of a table. One that fills a page is counted by the member, which caches counts, and is not read."""
+    """Yield the folders of a table. A folder that fills a page is counted by the member, which caches counts."""
     start = table
     while start:
         (found,) = await read(kv, page(table, start=start, limit=PAGE_KEYS, keys_only=True))
@@ -204,7 +227,7 @@ async def _folders(kv: ClientOperations, table: bytes, shape: re.Pattern[bytes])
         if found.more and folders and start.startswith(folders[-1].start):
             last = folders.pop()
             if folders:
-                start = last.start  # the next page begins with it
+                start = last.start  # the last folder may be cut, so the next page reads it from its start
             else:
                 (counted,) = await read(kv, Range(last.start + b"0", last.start + b":", count_only=True))
                 folders, start = [last._replace(size=counted.count)], prefix_range_end(last.start)
@@ -214,7 +237,7 @@ async def _folders(kv: ClientOperations, table: bytes, shape: re.Pattern[bytes])
 
 async def _oldest_sent_s(kv: ClientOperations, folder: _Folder) -> float | None:
     firsts = folder.firsts
-    if folder.size > len(firsts):  # each priority is in the order of time
+    if folder.size > len(firsts):  # each priority is sorted by time, so the oldest message is the first of one of them
         reads = (page(folder.start + b"%d" % priority, limit=1, keys_only=True) for priority in range(10))
         found = [entry for one in await read(kv, *reads) for entry in one.kvs]
         firsts = [entry for entry in found if re.fullmatch(_ID, entry.key[len(folder.start) :])]
@@ -222,7 +245,7 @@ async def _oldest_sent_s(kv: ClientOperations, folder: _Folder) -> float | None:
 
 
 async def _declared(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], set[bytes]]:
-    """The queues that are declared or bound without a lease, and those that are bound with one."""
+    """Return the durable queues (declared or bound without a lease) and the temporary ones (bound with a lease)."""
     lasting, temporary = set[bytes](), set[bytes]()
     # Clients up to version 0.3.2 write only bindings.
     for table, shape in ((prefix + b"d/", _DECLARED), (prefix + b"b/", _BINDING)):
@@ -237,10 +260,12 @@ async def _declared(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], se
 
 
 def _part(name: str) -> bytes:
+    """A queue's name as it is encoded in keys."""
     return quote(name, safe="@:").encode()
 
 
 def _sent_s(message: KeyValue) -> float:
+    """The time of sending in a message's id, in seconds since 1970."""
     return int(message.key[-24:-8], 16) / 1e6
 
 

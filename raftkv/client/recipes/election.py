@@ -1,9 +1,9 @@
 """Election: one leader among the candidates, which every client can observe.
 
-It is a lock: the oldest key under `NAME/` is the leader, the next one succeeds it, and the key's value is what the
-leader proclaims. `proclaim` writes that value under the guard of the leader's own key, so a deposed leader cannot
-overwrite its successor's value. `observe` watches the leader's key. When it is deleted, it reads who was next at that
-revision, so it reports every leader. The key layout is etcd's, so `etcdctl elect` can take part.
+An election is a lock: the oldest key under `NAME/` is the leader's, and its value is what the leader proclaims.
+`proclaim` writes that value under the guard of the leader's own key, so a former leader cannot proclaim anything.
+`observe` watches the leader's key. When the key is deleted, `observe` reads who was next at that revision, so it
+reports every leader. The key layout is etcd's, so `etcdctl elect` can take part.
 
 `blocking/election.py` forwards to this file.
 """
@@ -29,20 +29,26 @@ T = TypeVar("T")
 
 
 class Leader(NamedTuple):
-    """The current leader and the value that it proclaimed."""
+    """The leader of an election, and the value that it has proclaimed.
+
+    Attributes:
+        key: The leader's key in the election.
+        token: The fencing token of this leadership.
+        value: The value that the leader has proclaimed last.
+        revision: The revision at which the value was written.
+    """
 
     key: bytes
     token: Revision
-    """The fencing token of its leadership."""
     value: bytes
     revision: Revision
-    """The revision at which the value was written."""
 
 
 class AsyncElection(AsyncHeld):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
-    Tasks or threads can share it: each is a candidate.
+    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and
+    `lost`, like the holder of a lock.
     """
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
@@ -50,19 +56,45 @@ class AsyncElection(AsyncHeld):
         self._queue = LockQueue(kv, self._prefix, CANDIDATE)
 
     def campaign(self, value: Bytes | None = None, timeout: float | None = None) -> Coroutine[Any, Any, Revision]:
-        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default:
-        HOST:PID).
+        """Become a candidate, and wait until this candidate is the leader.
 
-        The waiting goes on through outages. Returns the fencing token. Raises NotAcquired when the time is over.
+        Once the client has reached the cluster, the wait continues through outages. The candidate leads until it calls
+        `resign` or loses leadership, which sets `lost`.
+
+        Args:
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+            timeout: Seconds to wait at most. None means no limit.
+
+        Returns:
+            The fencing token of this leadership.
+
+        Raises:
+            NotAcquired: The candidate did not become the leader in time, and has withdrawn.
+            LockLost: The lease that was passed as `lease=` was lost.
+            InvalidRequest: This thread or task already leads through this object.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         join = partial(self._queue.join, None if value is None else as_bytes(value))
         return self._take(self._holdings.enter(), Deadline(timeout), join)
 
     @asynccontextmanager
     async def lead(self, value: Bytes | None = None, timeout: float | None = None) -> AsyncIterator["AsyncElection"]:
-        """A block that begins with `campaign` and ends with `resign`: `with election.lead("host-a") as leader:`.
+        """Be the leader for the length of a block, which begins with `campaign` and ends with `resign`.
 
-        The end of the block raises LockLost when leadership was lost.
+        The block is not interrupted when leadership is lost. Check `lost`, write through `guard()`, or use
+        `keep_leading`.
+
+        Args:
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+            timeout: Seconds to wait for leadership at most. None means no limit.
+
+        Yields:
+            This election.
+
+        Raises:
+            NotAcquired: The candidate did not become the leader in time.
+            LockLost: Leadership was lost before the end of the block.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self.campaign(value, timeout)
         self._holdings.enter_block()
@@ -74,16 +106,36 @@ class AsyncElection(AsyncHeld):
         await self._end_block(None)
 
     async def keep_leading(self, work: Callable[[], Awaitable[T]], value: Bytes | None = None) -> T:
-        """Call `work()` as the leader, and campaign and call it again whenever leadership was lost.
+        """Call `work()` as the leader. Whenever leadership is lost, campaign again and call it again.
 
-        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss, and its calls of
-        `asyncio.to_thread` are waited for. A plain function, which the blocking client takes,
-        has to return when `lost` is set. It is also called again after it has raised
-        FencingTokenStale or LockLost because of the loss, or an error of raftkv because the cluster is away or full.
-        `value`: as for `campaign`.
+        `work` should use `guard()` and `lost` of this object. With the asyncio client, `work` is cancelled when
+        leadership is lost, and its calls of `asyncio.to_thread` are waited for. With the blocking client, `work` has to
+        return by itself when `lost` is set.
 
-        Resigns and returns its result when `work` returns while it still leads. Other exceptions end the call, too.
-        Raises TypeError for the wrong kind of function, and LockLost if the caller's `lease=` is lost.
+        `work` is also called again if it raises FencingTokenStale or LockLost because leadership was lost, or an error
+        of raftkv because the cluster is unavailable or full. Any other exception ends the leadership and is passed on.
+
+        Args:
+            work: A function without arguments. It must be a coroutine function for the asyncio client, and a plain
+                function for the blocking client.
+            value: The value to proclaim, such as the leader's address. None means HOST:PID.
+
+        Returns:
+            The result of the first call of `work` that returns while this candidate still leads. The candidate has
+            resigned by then.
+
+        Raises:
+            TypeError: `work` is the wrong kind of function for this client, or a generator function.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster has never been reached, or has refused the call.
+
+        Examples:
+            >>> election = kv.election("scheduler")
+            >>> async def schedule():
+            ...     await election.guard().put("plan", "run model-7")
+            ...     return "planned"
+            >>> await election.keep_leading(schedule)
+            'planned'
         """
         log = OutageLog(f"campaigning again for {self._what}")
         while True:
@@ -95,7 +147,9 @@ class AsyncElection(AsyncHeld):
                 was_lost = await self._resign_from(owner, place, waits=not is_interrupt(error))
                 if isinstance(error, RaftKVError) and is_temporary(error):
                     log.on_failure(error)
-                    await pause(self._kv, PAUSE_S)  # a campaign can succeed while the request of `work` fails again
+                    # Without a pause this could spin, because a campaign can succeed while the request of `work` keeps
+                    # failing.
+                    await pause(self._kv, PAUSE_S)
                 elif not (was_lost and isinstance(error, (FencingTokenStale, LockLost))):
                     raise
             else:
@@ -107,7 +161,7 @@ class AsyncElection(AsyncHeld):
                 warn("%s was lost: campaigning again", self._what)
 
     async def _until_lost(self, work: Callable[[], Awaitable[T]], place: Place) -> T:
-        """What `work` returns. Raises LockLost if it was cancelled because of the loss."""
+        """Call `work` and return its result. Raises LockLost if it was cancelled because leadership was lost."""
         from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 
         called: Any = work()
@@ -122,7 +176,8 @@ class AsyncElection(AsyncHeld):
             return cast(T, called)
         import asyncio
 
-        # It runs in the caller's task, which is the owner. A timeout tells its own cancellation from that of others.
+        # `work` has to run in the caller's task, because that task owns the leadership. It is cancelled through
+        # `asyncio.timeout`, which can tell its own cancellation from one that comes from outside.
         limit = asyncio.timeout(None)
 
         async def cancel_at_loss() -> None:
@@ -147,35 +202,67 @@ class AsyncElection(AsyncHeld):
             await wait_for_threads(running_threads(mark))  # a cancellation does not end a call of `asyncio.to_thread`
 
     async def _resign_from(self, owner: object, place: Place, *, waits: bool) -> bool:
-        """Returns whether leadership was lost before. The leader's function may have resigned itself."""
+        """Resign, unless `work` has already done so. Returns whether leadership had been lost before."""
         if self._holdings.of(owner) is not place:
             return place.watch.is_lost
         return await self._leave(owner, place, waits=waits)
 
     async def proclaim(self, value: Bytes, *, timeout: float | None = None) -> None:
-        """Replace the proclaimed value. Raises NotHeld, or FencingTokenStale when leadership was lost."""
+        """Replace the value that this leader proclaims, without a new election.
+
+        Args:
+            value: The new value, which `leader` and `observe` report.
+            timeout: The time limit of the call in seconds. None uses the client's default.
+
+        Raises:
+            NotHeld: The caller has not won the election through this object.
+            FencingTokenStale: Leadership was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         place = self._owned()
         await self.guard().put(place.key, value, lease=place.lease.id, timeout=timeout)
 
     async def resign(self) -> None:
-        """Give up leadership: the next candidate leads. Raises NotHeld, or LockLost when leadership was lost before."""
+        """Give up leadership, so that the next candidate leads.
+
+        During an outage, the request is repeated until it succeeds or the lease has expired.
+
+        Raises:
+            NotHeld: The caller has not won the election through this object.
+            LockLost: Leadership had been lost before, so another candidate may have led meanwhile.
+        """
         await self._release(*self._held())
 
     async def leader(self) -> Leader | None:
-        """The current leader, or None."""
+        """Ask the cluster who leads now.
+
+        Returns:
+            The current leader, or None if there is no candidate.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return (await self._read_leader())[0]
 
     async def observe(self) -> AsyncIterator[Leader]:
-        """Yield the current leader, or the first one once there is one, then each new leader and each new value.
+        """Iterate over the leaders of the election and the values that they proclaim.
 
-        One that observes so slowly that the cluster has compacted the history goes on with the current leader.
+        Once the client has reached the cluster, the iteration continues through outages. If the observer falls so far
+        behind that the history is compacted, it continues with the current leader.
+
+        Yields:
+            The current leader, as soon as there is one. After that, each new leader and each newly proclaimed value.
+
+        Raises:
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
         last: Leader | None = None
         revision: Revision = 0
         forever = Deadline(None)
         while True:
             try:
-                # As of the revision at which the last leader ended: until now there may have been several.
+                # Read at the revision at which the last leader ended. A read of the current state would miss the
+                # leaders that have come and gone since.
                 leader, revision = await self._read_leader(revision)
                 if leader is None:
                     revision = await self._next_entry(revision)
@@ -196,7 +283,7 @@ class AsyncElection(AsyncHeld):
                 await wait_out(self._kv, forever, f"the leader of election {self._name!r}", error)
 
     async def _next_entry(self, revision: Revision) -> Revision:
-        """The next revision at which a key below the name was written."""
+        """Wait for the first put below the name after `revision`. Returns its revision, or 0 if the watch ends."""
         async with self._kv.watch(prefix=self._prefix, start_revision=revision + 1, only="put") as watch:
             async for event in watch:
                 return event.revision

@@ -1,10 +1,10 @@
-"""Follow: the keys below a prefix, as a mapping that stays current.
+"""Follow: a local copy of the keys with a prefix, as a mapping that stays current.
 
-It reads the keys at one revision and watches from the next one, so it misses nothing in between. If the history that
-the watch needs is compacted, as after a long outage, it reads them again and reports the difference.
+The keys are read at one revision and watched from the next, so no change is missed. If the history that the watch needs
+is compacted, as after a long outage, the keys are read again and the difference is reported.
 
-`_Copy` does this for both clients, in one process and on one cluster. A mapping gets a new one after a fork, and when
-raftkv.testing has moved its client. The two public classes differ in how they start, wait and end.
+`_Copy` does this for both clients, in one process and on one cluster. A mapping needs a new `_Copy` after a fork, and
+after raftkv.testing has moved its client. The two public classes differ in how they start, wait and end.
 """
 
 from contextlib import suppress
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class _Reader:
-    """One iteration over `changes`: the keys that it has not been told about, and the event that wakes it."""
+    """One iteration over `changes`: the changed keys that it has not yielded yet, and the event that wakes it."""
 
     def __init__(self, kv: ClientOperations, keys: set[bytes]) -> None:
         self.keys = keys
@@ -45,7 +45,7 @@ class _Reader:
 
 
 class _Copy:
-    """The keys and values of the cluster that a client is on now, and what keeps them current in this process."""
+    """The keys and values from one cluster, and the task or thread that keeps them current in one process."""
 
     def __init__(self, client: object, kv: ClientOperations, prefix: bytes, what: str) -> None:
         self._client = client
@@ -66,12 +66,12 @@ class _Copy:
 
     @property
     def is_current(self) -> bool:
-        """Whether it belongs to this process, and to the cluster that its client is on."""
+        """Whether this copy belongs to this process, and to the cluster that its client uses now."""
         is_moved = self._has_left_cluster or self._factory is not _factory_of(self._client)
         return self.generation == fork.generation and not is_moved
 
     def check(self) -> None:
-        """Raise the error that has ended the following."""
+        """Raise the error that has stopped the updates, if there is one."""
         if self.error is not None:
             raise self.error.with_traceback(None)
 
@@ -81,13 +81,13 @@ class _Copy:
         self._wake_readers()
 
     def _check_cluster(self) -> None:
-        """After a request: the keys and revisions of two clusters must not mix."""
+        """Raise ClientClosed if the client has moved. The keys and revisions of two clusters must not be mixed."""
         if self._factory is not _factory_of(self._client):
-            self._has_left_cluster = True  # also if the client comes back
+            self._has_left_cluster = True  # this copy stays outdated even if the client moves back
             raise ClientClosed(f"{self._what} were followed on another cluster than the client is on now")
 
     async def start(self) -> None:
-        """Read the keys, and go on in the background."""
+        """Read the keys, and start the task or thread that keeps them current."""
         await self._read()
         # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
         # in the middle of an import by another thread would leave the child with half of a module.
@@ -95,6 +95,7 @@ class _Copy:
         self.task = start(self._kv, self._follow(), "raftkv-follow")
 
     async def _read(self) -> None:
+        """Replace the copy by the current keys. A known key that the read does not return counts as deleted."""
         found = await self._kv.range(prefix=self._prefix)
         self._check_cluster()
         changes: dict[bytes, bytes | None] = dict.fromkeys(self.values)
@@ -108,14 +109,14 @@ class _Copy:
                     await through_outages(self._kv, Deadline(None), self._what, self._receive)
                 except Compacted:
                     await through_outages(self._kv, Deadline(None), self._what, self._read)
-        except Exception as error:  # such as a closed client, or a right that was taken away
+        except Exception as error:  # such as a closed client, or a permission that was revoked
             if not self.is_closed:
                 self.error = error
         finally:
             self._wake_readers()
 
     async def _receive(self) -> None:
-        """Apply the changes until the watch is closed. Once it has started, it goes on through outages by itself."""
+        """Apply changes until the watch is closed. A watch that has started survives outages by itself."""
         watch = self.watch = self._kv.watch(prefix=self._prefix, start_revision=self.revision + 1)
         self._check_cluster()
         async with watch:
@@ -126,7 +127,7 @@ class _Copy:
                 self._apply(changes, batch.revision)
 
     def _apply(self, changes: Mapping[bytes, bytes | None], revision: Revision) -> None:
-        """`changes` has None for a deleted key."""
+        """Update the copy and wake the readers. In `changes`, the value of a deleted key is None."""
         with self.lock:
             changed = {key: value for key, value in changes.items() if self.values.get(key) != value}
             for key, value in changed.items():
@@ -152,25 +153,32 @@ class _Copy:
         return reader
 
     def take_news(self, reader: _Reader) -> set[bytes] | None:
-        """None: the iteration ends. Raises the error that has ended the following."""
+        """Return and reset the reader's changed keys, or return None if the iteration is over.
+
+        Raises the error that has stopped the updates, if there is one.
+        """
         if self.is_closed:
             return None
         self.check()
         with self.lock:
             reader.has_news.clear()
             keys, reader.keys = reader.keys, set()
-        if self.is_closed or self.error is not None:  # it has just ended, and nobody sets the event again
+        # The updates have just stopped, and `clear` may have erased the last wake-up.
+        if self.is_closed or self.error is not None:
             reader.has_news.set()
         return keys
 
     def remove_reader(self, reader: _Reader) -> None:
         # Without the lock, because the garbage collector ends an abandoned iteration in any thread and at any time.
-        with suppress(ValueError):  # it is one of the parent process
+        with suppress(ValueError):  # the reader belongs to the parent process
             self.readers.remove(reader)
 
 
 def _factory_of(client: object) -> object:
-    """It changes when the client is moved to another cluster. The client inside of a member has none."""
+    """The client's engine factory, which changes when the client is moved to another cluster.
+
+    The client that runs inside a member has none.
+    """
     return getattr(client, "_engine_factory", None)
 
 
@@ -187,18 +195,26 @@ class _Following(Remade, Mapping[Bytes, bytes]):
 
     @property
     def revision(self) -> Revision:
-        """The revision of the cluster that the mapping shows."""
+        """The revision of the cluster that the mapping shows at the moment."""
         return self._checked().revision
 
     def copy(self) -> dict[bytes, bytes]:
-        """All keys and values at one revision, as a dict that does not change."""
+        """Take a snapshot of the mapping, for example to read several keys consistently.
+
+        Returns:
+            A new dict with all keys and values at one revision. It is not updated.
+
+        Raises:
+            InvalidRequest: The mapping is closed, or has not read its keys yet.
+            RaftKVError: An error such as PermissionDenied has stopped the updates.
+        """
         shown = self._checked()
         with shown.lock:
             return dict(shown.values)
 
     def __getitem__(self, key: Bytes) -> bytes:
         shown = self._checked()
-        with shown.lock:  # so that a revision is seen whole or not at all
+        with shown.lock:  # so that the changes of a revision are seen all together or not at all
             return shown.values[as_bytes(key)]
 
     def __len__(self) -> int:
@@ -212,11 +228,19 @@ class _Following(Remade, Mapping[Bytes, bytes]):
         return iter(self.copy())
 
     def items(self) -> ItemsView[bytes, bytes]:
-        """The keys and values at one revision."""
+        """List the keys with their values.
+
+        Returns:
+            The pairs of key and value at one revision. The view is not updated.
+        """
         return self.copy().items()
 
     def values(self) -> ValuesView[bytes]:
-        """The values at one revision."""
+        """List the values.
+
+        Returns:
+            The values at one revision. The view is not updated.
+        """
         return self.copy().values()
 
     def __repr__(self) -> str:
@@ -225,7 +249,7 @@ class _Following(Remade, Mapping[Bytes, bytes]):
         return f"<{type(self).__name__} {printable(self._prefix)!r}{': closed' if self._is_closed else state}>"
 
     def _checked(self) -> _Copy:
-        """Raises if the mapping is not followed: an old value must not pass for a current one."""
+        """Return the current copy. Raises if it is no longer updated, so that no stale value passes for current."""
         shown = self._current()
         if shown is None and not self._is_closed:
             shown = self._start_at_use()
@@ -240,12 +264,13 @@ class _Following(Remade, Mapping[Bytes, bytes]):
         return copies[-1] if copies and copies[-1].is_current else None
 
     def _start_at_use(self) -> _Copy:
+        """Called when a use finds no current copy. The asyncio client cannot read the keys here, so it raises."""
         if self._copies and self._copies[-1].generation != fork.generation:
             raise InvalidRequest(f"{self._what} are followed by the parent process: call `follow` in this one")
         raise InvalidRequest(f"{self._what} are not read yet: await it")
 
     def _own_copies(self) -> list[_Copy]:
-        """Those of the parent process are left alone: one of its threads may have held their locks at the fork."""
+        """The copies of this process. Those of the parent are skipped: their locks may have been held at the fork."""
         return [each for each in self._copies if each.generation == fork.generation]
 
     async def _start(self) -> _Copy:
@@ -257,9 +282,10 @@ class _Following(Remade, Mapping[Bytes, bytes]):
 
 
 class AsyncFollow(_Following):
-    """The keys below a prefix and their values, as a mapping that stays current; made by `kv.follow(prefix)`.
+    """A read-only mapping of the keys with a prefix that stays current; made by `kv.follow(prefix)`.
 
-    Keys can be looked up as text or bytes. Reading it sends no request. During an outage it keeps the last values.
+    The mapping has to be awaited, or its block entered, before it is used. Keys can be looked up as text or bytes. A
+    lookup sends no request. During an outage, the mapping keeps its last values.
     """
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -276,9 +302,17 @@ class AsyncFollow(_Following):
         await self.close()
 
     async def changes(self) -> AsyncIterator[set[bytes]]:
-        """Yield all current keys, and then those whose values have changed or were deleted since the last step.
+        """Iterate over the changes of the mapping, until it is closed.
 
-        It ends with `close`. Raises the error that has ended the following, such as PermissionDenied or ClientClosed.
+        Changes that happen between two steps are merged. Read the new values from the mapping.
+
+        Yields:
+            First the set of all current keys. After that, the set of keys that were added, changed or deleted since the
+            previous step.
+
+        Raises:
+            InvalidRequest: The mapping was closed before the iteration began, or has not read its keys yet.
+            RaftKVError: An error such as PermissionDenied or ClientClosed has stopped the updates.
         """
         shown = self._checked()
         reader = shown.add_reader()
@@ -289,14 +323,18 @@ class AsyncFollow(_Following):
             shown.remove_reader(reader)
 
     async def close(self) -> None:
-        """Stop following. From then on, reading the mapping raises InvalidRequest."""
+        """Stop the updates, and end all iterations over `changes`.
+
+        This call raises no error. From then on, reading the mapping raises InvalidRequest.
+        """
         import asyncio
 
         self._is_closed = True
         copies = self._own_copies()
         for each in copies:
             each.close()
-        # That of another cluster may be in another event loop. It ends with that loop, or with its client.
+        # The task of a copy from another cluster may run in another event loop. Such a task ends with that loop, or
+        # with its client.
         if tasks := [each.task for each in copies if each.task.get_loop() is asyncio.get_running_loop()]:
             for task in tasks:
                 task.cancel()
@@ -304,10 +342,11 @@ class AsyncFollow(_Following):
 
 
 class Follow(_Following):
-    """The keys below a prefix and their values, as a mapping that stays current; made by `kv.follow(prefix)`.
+    """A read-only mapping of the keys with a prefix that stays current; made by `kv.follow(prefix)`.
 
-    Keys can be looked up as text or bytes. Reading it sends no request. During an outage it keeps the last values.
-    Its first use reads the keys. All threads can use it, and so can a forked child, which reads them again.
+    The first use reads the keys. After that, a lookup sends no request. Keys can be looked up as text or bytes. During
+    an outage, the mapping keeps its last values. All threads can use it, and so can a forked child, which reads the
+    keys again.
     """
 
     def __init__(self, kv: object, prefix: Bytes) -> None:
@@ -323,9 +362,18 @@ class Follow(_Following):
         self.close()
 
     def changes(self) -> Iterator[set[bytes]]:
-        """Yield all current keys, and then those whose values have changed or were deleted since the last step.
+        """Iterate over the changes of the mapping, until it is closed.
 
-        It ends with `close`. Raises the error that has ended the following, such as PermissionDenied or ClientClosed.
+        Changes that happen between two steps are merged. Read the new values from the mapping.
+
+        Yields:
+            First the set of all current keys. After that, the set of keys that were added, changed or deleted since the
+            previous step.
+
+        Raises:
+            InvalidRequest: The mapping was closed before the iteration began.
+            RaftKVError: The first read has failed, or an error such as PermissionDenied or ClientClosed has stopped the
+                updates.
         """
         shown = self._checked()
         reader = shown.add_reader()
@@ -336,17 +384,21 @@ class Follow(_Following):
             shown.remove_reader(reader)
 
     def close(self) -> None:
-        """Stop following, from any thread. From then on, reading the mapping raises InvalidRequest."""
+        """Stop the updates, and end all iterations over `changes`.
+
+        Any thread can call this. From then on, reading the mapping raises InvalidRequest.
+        """
         self._is_closed = True
         for each in self._own_copies():
             self._end(each)
 
     def _start_at_use(self) -> _Copy:
-        """At the first use in a process, and on a cluster. After a fork, the thread that follows is the parent's."""
+        """Start a copy at the first use in a process or on a cluster. A forked child lacks the parent's thread."""
         with self._starting.setdefault(fork.generation, SignalSafeLock()):
             shown = self._current() or run(self._start())
             for each in self._own_copies():
-                # An iteration stays on its cluster, as a watch does. Another thread may have closed the mapping.
+                # End all copies if another thread has closed the mapping. Otherwise keep an older copy only while it
+                # has readers: an iteration stays on its cluster, as a watch does.
                 if self._is_closed or (each is not shown and not each.readers):
                     self._end(each)
             return shown

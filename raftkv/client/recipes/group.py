@@ -1,11 +1,9 @@
-"""Group: the members that are present and alive.
+"""Group: the list of processes that have joined and are still alive.
 
-Each member has a key `NAME/MEMBER` on a lease, so the list contains only members that are alive. `changes` yields the
-whole list after each change. It reads the list at one revision and watches from the next, so it misses nothing in
-between.
-
-Other data and other recipes may have keys below the same name. Members have a lease, whereas data have none. An entry
-of a lock, a semaphore and the like begins with its own lease, and jobs and queues are known by the keys that each has.
+Each member has a key `NAME/MEMBER` on a lease. `changes` reads the list at one revision and watches from the next, so
+it misses no change. Other keys may be stored below the same name, and `is_member` tells them apart: plain data has no
+lease, the name of an entry of a lock or semaphore begins with its own lease id, and queues of jobs or items are
+recognised by their wake-up key.
 
 `blocking/group.py` forwards to this file.
 """
@@ -29,34 +27,57 @@ from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 _QUEUE_TABLES: Final = frozenset(
     b"a back c counted d e f idle is j k lookout p raftkv.cron raftkv.failed raftkv.fleet t u v".split()
 )
-"""Below which names jobs and queues have keys with a lease (jobs/keys.py, jobs/workers.py, queue.py, idle_workers.py).
+"""The tables in which queues of jobs or items have keys with a lease.
+
+They are defined in jobs/keys.py, jobs/workers.py, queue.py and idle_workers.py.
 """
 
 
 class GroupMember(NamedTuple):
-    """A member of a group."""
+    """A member of a group.
+
+    Attributes:
+        name: The name under which the member has joined.
+        value: The value that the member joined with or last passed to `update`, such as its address.
+        joined: The revision at which the member joined. It orders the members, and is the fencing token of the
+            membership.
+    """
 
     name: bytes
     value: bytes
-    """What it joined with or last passed to `update`, such as its address."""
     joined: Revision
-    """The revision at which it joined: it orders the members, and is the fencing token of the membership."""
 
 
 class AsyncGroup(AsyncParticipant):
-    """A group; made by `kv.group(name)`. Each member needs an object of its own. Observing needs no `join`."""
+    """A group of processes; made by `kv.group(name)`.
+
+    Each member needs an object of its own. `members` and `changes` also work without `join`.
+    """
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
         super().__init__(kv, name, "the membership in group", ttl, None, lease)
         self._holdings = Holdings(lambda: None)  # the object is the member, whichever task or thread calls it
 
     async def join(self, value: Bytes = b"", *, member: Bytes = b"") -> bytes:
-        """Join the group under the name `member`, or a random one.
+        """Join the group, and stay a member until `leave` or the loss of the lease.
 
-        Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
-        While the cluster is away or full, it waits.
+        Once the client has reached the cluster, the call waits without a limit while the cluster is unavailable or
+        full. A member that has lost its membership can join again.
+
+        Args:
+            value: What other clients see of this member, such as its address.
+            member: The name of this member. By default it gets a random name.
+
+        Returns:
+            The name of this member.
+
+        Raises:
+            InvalidRequest: Another member has this name, or this object has already joined.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
-        name = as_bytes(member) or (nonce() + nonce()).encode()  # a lock waits for keys that begin with their lease
+        # The random name must not begin with the lease id, or a lock of the same name would wait for this key.
+        name = as_bytes(member) or (nonce() + nonce()).encode()
         await self._take(None, Deadline(None), partial(self._join, name, value))
         return name
 
@@ -70,18 +91,24 @@ class AsyncGroup(AsyncParticipant):
             return
         (found,) = ranges_of(done)[0].kvs
         if not (place.is_in_doubt and found.lease == place.lease.id and found.value == as_bytes(value)):
-            place.key = b""  # it belongs to another member
+            place.key = b""  # the key belongs to another member, so the clean-up must not delete it
             raise InvalidRequest(f"group {self._name!r} already has a member {printable(name)!r}")
         place.token = found.create_revision
 
     async def update(self, value: Bytes) -> None:
-        """Replace the value that this member joined with.
+        """Replace the value that other clients see of this member.
 
-        Raises NotHeld, or LeaseNotFound when the membership has ended.
+        Args:
+            value: The new value.
+
+        Raises:
+            NotHeld: This object has not joined the group.
+            LeaseNotFound: The membership has ended. Call `join` again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         place = self._owned()
         put = Put(place.key, value, lease=place.lease.id)
-        # Without the condition, it would bring back a member that was removed, or overwrite its successor.
+        # Without the condition, the put would bring back a removed member, or overwrite a successor of the same name.
         if not (await self._kv.txn().if_(CreateRevision(place.key) == place.token).then(put).commit()).succeeded:
             raise LeaseNotFound(f"{self._what} has ended: join again")
 
@@ -89,17 +116,39 @@ class AsyncGroup(AsyncParticipant):
     """The older name of `update`."""
 
     async def leave(self) -> None:
-        """Leave the group. Raises NotHeld."""
+        """Leave the group.
+
+        During an outage, the request is repeated until it succeeds or the lease has expired. It is no error if the
+        membership was lost before.
+
+        Raises:
+            NotHeld: This object has not joined the group.
+        """
         await self._leave(*self._held())
 
     async def members(self) -> list[GroupMember]:
-        """The current members, in the order in which they joined."""
+        """Ask the cluster for the members of the group.
+
+        Returns:
+            The current members, in the order in which they joined.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return self._in_order(await self._kv.get_prefix(self._prefix))
 
     async def changes(self) -> AsyncIterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change. This goes on through outages.
+        """Iterate over the changes of the group.
 
-        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        Once the client has reached the cluster, the iteration continues through outages. If the observer falls so far
+        behind that the history is compacted, it continues with the current members.
+
+        Yields:
+            The list of the current members in the order in which they joined, and the whole list again after each
+            change.
+
+        Raises:
+            RaftKVError: The cluster has never been reached, or has refused the call.
         """
         forever = Deadline(None)
         while True:
@@ -131,18 +180,19 @@ class AsyncGroup(AsyncParticipant):
 
 
 def queues_of(kvs: Iterable[KeyValue]) -> list[bytes]:
-    """The prefixes of the jobs and queues among these keys: each has the wake-up key `bell`."""
+    """The prefixes of the queues of jobs or items among these keys, recognised by their wake-up key `bell`."""
     return [kv.key[:-4] for kv in kvs if not kv.lease and kv.key.endswith(b"/bell")]
 
 
 def is_member(kv: KeyValue, prefix: bytes, queues: Sequence[bytes]) -> bool:
-    """Whether a key below the name is a member, and not data or an entry of another recipe.
+    """Whether a key below the group's name is a member, and not plain data or an entry of another recipe.
 
-    Clients of version 0.1 name members as locks name an entry without a mark, so such a key counts as a member.
+    Clients of version 0.1 give members the same names as lock entries without a mark, so such a key counts as a member.
     """
     if not kv.lease:
         return False
     parent, _, last = kv.key.rpartition(b"/")
+    # An entry of a lock or an election has a mark. An entry of a semaphore or a double barrier is one level deeper.
     if last.startswith(b"%x" % kv.lease) and (mark_of(last) or len(parent) >= len(prefix)):
         return False
     return not any(

@@ -1,13 +1,9 @@
 """Lock: fair and fenced, optionally shared between readers, or re-entrant.
 
-Each waiter has a key in the lock's queue (key_queue.py). The oldest key holds the lock. Every other owner waits
-until the key right before its own is deleted, so a release wakes one waiter and not all, and nobody reads the whole
-queue. A reader waits only for the last writer before it. The end of a key says whether it belongs to a writer, a
-reader, or a candidate of an election of the same name, for which a lock does not wait.
-
-The create revision of the holder's key is the fencing token. It grows from holder to holder, and the cluster refuses
-the writes of `guard` once that key is gone. This makes the lock safe: a process that was stopped for longer than its
-lease cannot know that it has lost the lock, but its guarded writes have no effect.
+Each owner has a key in the lock's queue (key_queue.py), and the oldest key holds the lock. A waiter watches only the
+key right before its own, so a release wakes one waiter and nobody reads the whole queue. A reader waits only for the
+last writer before it. The create revision of the holder's key is the fencing token, which grows from holder to holder.
+The cluster refuses the writes of `guard` once that key is gone, even if a paused holder has not noticed the loss.
 
 `blocking/lock.py` forwards to this file.
 """
@@ -44,20 +40,30 @@ if TYPE_CHECKING:
 
 
 _WAITS_FOR: Final = {WRITER: {WRITER, READER, b""}, READER: {WRITER, b""}, CANDIDATE: {CANDIDATE, b""}}
-"""For which older entries an entry waits, by their marks."""
+"""For the mark of an entry, the marks of the older entries that it has to wait for.
+
+The mark is the suffix of the key: writer, reader, or candidate. A lock does not wait for the candidates of an election
+of the same name.
+"""
 
 
 class Holder(NamedTuple):
-    """An entry in the queue of a lock: the holder, or a waiter."""
+    """An entry in the queue of a lock, which belongs to a holder or a waiter.
+
+    Attributes:
+        key: The key of the entry.
+        token: The create revision of the key. It is the fencing token once the entry holds the lock.
+        lease: The id of the lease that the key is attached to.
+        owner: The `owner` that was given to `kv.lock`, or HOST:PID. It is empty for clients that give none, such as
+            etcdctl.
+        holds: True if the entry holds the lock now, and False if it waits.
+    """
 
     key: bytes
     token: Revision
-    """The create revision of the key: the fencing token, once it holds the lock."""
     lease: int
     owner: bytes
-    """The `owner` text that was given to `kv.lock`, or HOST:PID. Empty for owners that have none, such as etcdctl."""
     holds: bool
-    """Whether it holds the lock now. The others wait, in this order."""
 
 
 def queue_entries(entries: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
@@ -66,7 +72,10 @@ def queue_entries(entries: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
 
 
 def queue_order(entries: Sequence[KeyValue]) -> list[Holder]:
-    """The whole queue, in order, with who holds the lock. An election of the same name has a leader of its own."""
+    """Sort the entries into queue order, and work out which of them hold the lock.
+
+    If an election has the same name, its leader counts as a holder, too.
+    """
     queue: list[Holder] = []
     older: set[bytes] = set()
     for entry in sorted(entries, key=lambda entry: entry.create_revision):
@@ -78,7 +87,7 @@ def queue_order(entries: Sequence[KeyValue]) -> list[Holder]:
 
 
 class LockQueue:
-    """The queue of a lock or an election, as an owner with this mark sees it."""
+    """The queue of a lock or an election, as seen by one kind of owner: a writer, a reader or a candidate (`mark`)."""
 
     def __init__(self, kv: ClientOperations, prefix: bytes, mark: bytes) -> None:
         self._kv = kv
@@ -87,10 +96,15 @@ class LockQueue:
         self._last_two = newest_entries(prefix, 2, keys_only=False)
 
     async def join(self, value: bytes | None, place: Place, deadline: Deadline) -> None:
-        """Join the queue with a value (None: HOST:PID), and wait for the lock. Raises NotAcquired and LockLost."""
+        """Put the owner's key with this value (None: HOST:PID), and wait until the key holds the lock.
+
+        Raises NotAcquired at the deadline, and LockLost if the key or its lease is gone.
+        """
         lease, older, is_all_read, has_other_keys = place.lease, None, False, False
         key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
         if not place.token:
+            # The same transaction reads the two newest entries, which are this key and the one before it. So an
+            # uncontended lock needs no further read.
             put = Put(key, process_name() if value is None else value, lease=lease.id)
             done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).commit()
             if done.succeeded:
@@ -99,7 +113,7 @@ class LockQueue:
                 older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
                 is_all_read = not found.more
                 has_other_keys = found.more and any_other_key(found, self._prefix)
-            elif own := await self._kv.get_kv(key):  # an attempt whose answer was lost has written it
+            elif own := await self._kv.get_kv(key):  # an earlier attempt wrote the key, but its answer was lost
                 place.token = own.create_revision
             else:
                 raise LockLost(f"{lease.what}: its lease has ended")
@@ -114,9 +128,9 @@ class LockQueue:
     async def _wait_turn(
         self, key: bytes, created: Revision, ahead: KeyValue | None, lease: LeaseHandle, deadline: Deadline
     ) -> bool:
-        """Wait until the entry `key` holds the lock; False when the deadline passed. Raises LockLost.
+        """Wait until the entry `key` holds the lock. Returns False at the deadline, and raises LockLost.
 
-        `ahead`: the entry that it has to wait for.
+        `ahead` is the entry that it has to wait for, if there is one.
         """
         kv = self._kv
         while ahead is not None:
@@ -126,25 +140,30 @@ class LockQueue:
                 kv, [ahead.key], until="differs", after=ahead.mod_revision, deadline=deadline, lease=lease
             ):
                 return False
-            ahead = await self._entry_ahead(key, created)  # that one may have been a waiter that gave up
-        lease.check()  # it may have expired before the answer arrived
+            ahead = await self._entry_ahead(key, created)  # the entry ahead may have been a waiter that gave up
+        lease.check()  # the lease may have expired before the answer arrived
         return True
 
     async def _entry_ahead(self, key: bytes, created: Revision, has_other_keys: bool = False) -> KeyValue | None:
-        """The entry that the entry `key` has to wait for. None: it holds the lock. Raises LockLost."""
+        """The entry that the entry `key` has to wait for, or None if it holds the lock. Raises LockLost."""
         async for entry in entries_before(self._kv, self._prefix, key, created, has_other_keys=has_other_keys):
             if self._is_ahead(entry):
                 return entry
         return None
 
     def _is_ahead(self, older: KeyValue) -> bool:
-        """Whether this owner has to wait for an older key of the queue, or to delete it."""
+        """Whether an older key blocks this owner, which then has to wait for it, or delete it if it is overwritten."""
         is_in_queue = is_entry(older, self._prefix) or is_overwritten(older, self._prefix)
         return is_in_queue and mark_of(older.key) in _WAITS_FOR[self._mark]
 
 
 class AsyncLock(AsyncAcquirable):
-    """A lock, identified by its name; made by `kv.lock(name)`. Tasks or threads can share it: each is an owner."""
+    """A fair lock with a fencing token; made by `kv.lock(name)`.
+
+    Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
+    unless the block has raised an exception itself. Tasks or threads can share the object, and each of them is then a
+    separate owner.
+    """
 
     _held_advice = "a lock that it can acquire again needs reentrant=True"
 
@@ -166,28 +185,49 @@ class AsyncLock(AsyncAcquirable):
 
     @property
     def at_risk(self) -> "asyncio.Event":
-        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish.
+        """An event that is set while a renewal of the lock's lease is overdue.
 
-        Raises NotHeld.
+        It is an early warning, which leaves the holder time to finish before the lock is lost.
+
+        Raises:
+            NotHeld: The lock was not acquired.
         """
         lease = self._held()[1].lease.kept
-        return lease.at_risk if hasattr(lease, "at_risk") else lease.doubt  # a program's own class may be older
+        # A lease class of the program may have only the older name.
+        return lease.at_risk if hasattr(lease, "at_risk") else lease.doubt
 
     doubt = at_risk
     """The older name of `at_risk`."""
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. It looks at what `valid_for` knows."""
+        """Raise an error unless the lock is still held, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The lock is lost, or its lease may have expired.
+            NotHeld: The lock was not acquired.
+        """
         self._owned().check()
 
     async def locked(self) -> bool:
-        """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
+        """Ask the cluster whether any client holds the lock. In contrast, `held` is only about this object.
+
+        Returns:
+            True if the lock is held now, by a writer or by readers.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return (await oldest_entry(self._kv, self._prefix, (CANDIDATE,)))[0] is not None
 
     async def queue(self) -> list[Holder]:
-        """The holders of the lock and then the waiters, in order.
+        """List who holds the lock and who waits for it.
 
-        If nobody uses the lock, but an election of the same name, its leader and candidates.
+        Returns:
+            The holders and then the waiters, in order. If nobody uses the lock but an election has the same name, the
+            list has the leader and the candidates of that election.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         entries = await all_entries(self._kv, self._prefix)
         if any(mark_of(entry.key) in (WRITER, READER) for entry in entries):
@@ -204,6 +244,7 @@ class AsyncLock(AsyncAcquirable):
 
     async def _try(self, owner: object, timeout: float | None) -> bool:
         held = self._holdings.of(owner)
+        # Like threading.Lock, a non-blocking acquire by the holder returns False instead of raising an error.
         if timeout is None and held is not None and not self._reentrant and not held.watch.is_lost:
             return False
         return await super()._try(owner, timeout)

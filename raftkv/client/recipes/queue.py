@@ -1,13 +1,16 @@
 """Queue: each item is claimed by one worker at a time, and can be claimed again when that worker fails.
 
-An item is the key `NAME/i/<priority>/<number>`, so key order is queue order. A claim is the key `NAME/c/` with the
-same rest, on the worker's lease. One transaction claims an item (the item exists, the claim does not). Another one
-acknowledges it: it deletes the item and the claim if the claim is still the one that this worker made. So no item is
-lost when a worker fails, and a worker that is too late gets an error instead of acknowledging an item that another
-one works on. Each claim also writes the item, so the item's version counts its claims. An item that was claimed too
-often is moved to `NAME/x/` with the same rest, and `NAME/n/` keeps the number of its claims. idle_workers.py says which
-worker wakes up for a new item, and entry_choice.py which one it claims. Keys with other names are no items: they belong
-to another program, or to a queue below this one.
+| key | content |
+|---|---|
+| `NAME/i/ID` | an item. ID is `<priority>/<number>`, so key order is queue order. Its version counts its claims |
+| `NAME/c/ID` | the claim of that item, on the worker's lease |
+| `NAME/x/ID`, `NAME/n/ID` | an item that was claimed too often, and the number of its claims |
+| `NAME/n` | the counter that numbers the items |
+
+One transaction claims an item if the item exists and its claim does not. Another one acknowledges it: it deletes both
+keys if the claim is still this worker's. So no item is lost when a worker fails, and a worker that is too late gets an
+error. idle_workers.py decides which worker wakes up for a new item, and entry_choice.py which item it claims. Keys with
+other names are not items: they belong to another program, or to a queue below this one.
 
 `blocking/queue.py` forwards to this file.
 """
@@ -62,7 +65,7 @@ from raftkv.errors import InvalidRequest, LockLost, NoSpace, NotAcquired, NotHel
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
 CLAIMS_BEFORE_LAST = 3
-"""An item that was claimed more often comes after the others of its priority, so that it does not hold them up."""
+"""An item with more claims than this goes behind the others of its priority, so that it does not hold them up."""
 
 Payload: TypeAlias = Bytes | dict[str, Any] | list[Any] | tuple[Any, ...] | int | float
 
@@ -70,80 +73,103 @@ _ITEM_ID = re.compile(rb"\d{10}/(\d{20})")
 
 
 class Item(NamedTuple):
-    """An item in the queue, as `items` lists it."""
+    """An item of a queue, as `items` and `failed` list it.
+
+    Attributes:
+        id: The id that `put` returned.
+        value: The stored value.
+        priority: The priority that was given to `put`.
+        attempts: How often the item has been claimed.
+        claimed: Whether a worker has a claim on the item, or the delay of a `nack` is still running.
+    """
 
     id: bytes
     value: bytes
     priority: int
     attempts: int
-    """How often it was claimed."""
     claimed: bool
 
     @property
     def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        """The value, decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not UTF-8.
+        """
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value, parsed as JSON. Raises ValueError if it is none."""
+        """Parse the value as JSON.
+
+        Returns:
+            The parsed value.
+
+        Raises:
+            ValueError: The value is not JSON.
+        """
         return json.loads(self.value)
 
 
 class Unclaimed(NamedTuple):
-    """What a worker can choose from."""
+    """The unclaimed items at the head of the queue, from which a worker chooses.
+
+    Attributes:
+        items: The items in the order in which to claim them, without their values.
+        is_any_claimed: Whether the part of the queue that was read has a claim.
+        revision: The revision of the last read.
+        is_quiet: Whether nothing was queued since this worker's previous read of the queue.
+    """
 
     items: Sequence[KeyValue]
-    """Without their values."""
     is_any_claimed: bool
     revision: Revision
     is_quiet: bool
-    """Nothing was queued since this worker has read the queue before."""
 
 
 def item_number(name: bytes) -> int:
-    """The number that the queue's counter has given the item with this id; 0 if no item can have this id."""
+    """The number that the queue's counter gave the item with this id, or 0 if this is not a valid id."""
     found = _ITEM_ID.fullmatch(name)
     return 0 if found is None else int(found[1])
 
 
 def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
-    """The items, with those behind their priority that were claimed often without success:
-    the more often, the later.
-    """
+    """Sort items by priority. Within a priority, items that have failed often go last, by their number of claims."""
     start = len(prefix) + 2
     return sorted(items, key=lambda item: (item.key[start : start + 10], claims_too_many(item)))
 
 
 def claims_too_many(item: KeyValue) -> int:
-    """How often an item was claimed without success after it had its turn."""
+    """By how many claims the item exceeds CLAIMS_BEFORE_LAST, or 0."""
     return max(item.version - 1 - CLAIMS_BEFORE_LAST, 0)
 
 
 def _stored(value: Payload) -> Bytes:
-    """None is refused, because it is more often a missing value than a wanted one."""
+    """Encode a payload. None is refused, because it is more often a mistake than an intended value."""
     if isinstance(value, (dict, list, tuple, int, float)):
         return json.dumps(value, ensure_ascii=False)
     return as_bytes(value)
 
 
 def _touch(item: bytes) -> Operation:
-    """Write the item without changing its value, which is not sent: its version counts the claims."""
+    """A put that raises the item's version, which counts its claims. The value is neither changed nor sent."""
     return Operation(put_keeping_value(item))
 
 
 async def free_claim(kv: ClientOperations, prefix: bytes, claim: bytes, ours: Compare, *, wakes: bool = True) -> bool:
-    """Delete a claim if the condition holds, and wake the workers. Returns whether it held."""
+    """Delete a claim if the condition `ours` holds, and with `wakes` wake the workers. Returns whether it held."""
     if wakes:
-        with suppress(NoSpace):  # a delete alone is accepted above the quota. The workers find the item when they poll
+        # A full cluster still accepts the delete without the wake-up, and the workers then find the item when they
+        # poll.
+        with suppress(NoSpace):
             return (await kv.txn().if_(ours).then(Delete(claim), wake_workers(prefix)).commit()).succeeded
     return (await kv.txn().if_(ours).then(Delete(claim)).commit()).succeeded
 
 
 class DroppedClaims:
-    """Frees the claims of one lease that the program has dropped. One task or thread does that for all of them.
+    """Frees the claims of one lease that the program has dropped without `ack` or `nack`, in one task or thread.
 
-    Each lasts for as long as that of a failed worker would. Otherwise a worker that skips an item would get it again at
-    once, and so would a program that only reads the values of its claims.
+    A dropped claim is kept for as long as the claim of a failed worker would last. Otherwise a worker that skips an
+    item would get it again at once, and so would a program that only reads the values of its claims.
     """
 
     def __init__(self, lease: LeaseHandle) -> None:
@@ -160,7 +186,7 @@ class DroppedClaims:
 
     async def _free_all(self) -> None:
         lease = self.lease
-        while lease.valid_for > 0:  # otherwise they end with it
+        while lease.valid_for > 0:  # once the lease has ended, the cluster deletes the claims
             deadline, free = self._due[0]
             if not deadline.has_passed:
                 await pause(lease.kv, min(PAUSE_S, deadline.remaining_s))
@@ -174,10 +200,11 @@ class DroppedClaims:
 
 
 class AsyncClaim(AsyncHold):
-    """A claimed item.
+    """A worker's claim on an item of a queue; returned by `claim`.
 
-    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
-    exception. An item whose claim the program drops without either returns to the queue within `ttl` seconds.
+    Its `with` block acknowledges the item when it ends normally or by `sys.exit(0)`. Any other exception returns the
+    item to the queue. If the program drops the claim without `ack` or `nack`, the item returns to the queue within
+    `ttl` seconds, unless the queue was given a `lease=`.
     """
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
@@ -191,7 +218,7 @@ class AsyncClaim(AsyncHold):
         self.value: bytes = item.value
         """The value of the item."""
         self.attempt: int = item.version
-        """How often the item was claimed, this time included."""
+        """How often the item has been claimed, including this claim."""
 
     @property
     def id(self) -> bytes:
@@ -200,18 +227,33 @@ class AsyncClaim(AsyncHold):
 
     @property
     def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        """The value of the item, decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not UTF-8.
+        """
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value, parsed as JSON. Raises ValueError if it is none."""
+        """Parse the value of the item as JSON.
+
+        Returns:
+            The parsed value.
+
+        Raises:
+            ValueError: The value is not JSON.
+        """
         return json.loads(self.value)
 
     async def ack(self) -> None:
-        """Acknowledge the item: remove it from the queue. During an outage this is repeated while the claim is valid.
+        """Acknowledge the item, which removes it from the queue.
 
-        Raises NotHeld the second time, LockLost when the claim was lost before, and the error of the last attempt when
-        the outage has outlasted the claim.
+        During an outage, the request is repeated for as long as the claim is valid.
+
+        Raises:
+            NotHeld: The item was already acknowledged or returned.
+            LockLost: The claim had been lost before, so another worker may get the item.
+            RaftKVError: An outage has outlasted the claim, or the cluster has refused the call.
         """
         self._check_open()
         kv, item = self._queue.kv, self._item.key
@@ -219,15 +261,25 @@ class AsyncClaim(AsyncHold):
         async def attempt(may_have_happened: bool) -> None:
             txn = kv.txn().if_(self._is_ours).then(Delete(item), Delete(self._claim))
             done = await (txn.else_(Range(item, keys_only=True)) if may_have_happened else txn).commit()
+            # If the item is gone and an earlier attempt had no answer, that attempt is taken to have succeeded.
             if not done.succeeded and not (may_have_happened and not ranges_of(done)[0].kvs):
                 raise self._lost_error()
 
         await self._give_up("acknowledge an item", attempt, waits=True)
 
     async def nack(self, *, delay: float = 0.0) -> None:
-        """Return the item to the queue, where any worker can claim it at once, or after `delay` seconds.
+        """Return the item to the queue, so that any worker can claim it again.
 
-        It is repeated, and raises, as `ack` does.
+        During an outage, the request is repeated for as long as the claim is valid.
+
+        Args:
+            delay: Seconds for which no worker can claim the item. With 0 it is available at once.
+
+        Raises:
+            NotHeld: The item was already acknowledged or returned.
+            LockLost: The claim had been lost before, so another worker may get the item.
+            InvalidRequest: `delay` is negative or not finite.
+            RaftKVError: An outage has outlasted the claim, or the cluster has refused the call.
         """
         check_duration(delay, "delay")
         self._check_open()
@@ -237,6 +289,7 @@ class AsyncClaim(AsyncHold):
     """The older name of `nack`."""
 
     async def _return(self, delay: float, *, waits: bool) -> None:
+        """Delete the claim. With a `delay`, then put a placeholder claim that expires when the delay is over."""
         queue, delayed = self._queue, Expiring(delay)
 
         async def attempt(may_have_happened: bool) -> None:
@@ -252,7 +305,9 @@ class AsyncClaim(AsyncHold):
         try:
             await release(queue.kv, delayed, "delay an item", keep_claimed, waits=False)
         except RaftKVError as error:
-            if not is_temporary(error):  # otherwise it goes on in the background. Meanwhile nobody can claim the item
+            # After a temporary error the request is repeated in the background, and during the outage nobody can claim
+            # the item either.
+            if not is_temporary(error):
                 raise
 
     @property
@@ -267,7 +322,7 @@ class AsyncClaim(AsyncHold):
         return LockLost("the claim was lost, and another worker can claim the item", details={"id": self.id})
 
     async def _withdraw(self) -> None:
-        """Return the item, which the program has not got."""
+        """Return the item because the call of `claim` has failed, so the program never received this claim."""
         self._close()
         await self._queue._withdraw_claim(self._lease, self._claim, self._is_ours)
 
@@ -275,7 +330,8 @@ class AsyncClaim(AsyncHold):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
+        # A forked child that exits through this block leaves the claim to its parent.
+        if not self._is_open or (error is not None and self._lease.is_inherited):
             return
         try:
             await (self.ack() if is_success(error) else self._return(0.0, waits=not is_interrupt(error)))
@@ -283,7 +339,7 @@ class AsyncClaim(AsyncHold):
             self._on_block_failed(failure, error)
 
     def __del__(self) -> None:
-        """Nobody can acknowledge the item any more. The lease is kept alive for the other claims, so it would stay."""
+        """Free a claim that nobody can acknowledge any more. It would never expire, because its lease is renewed."""
         if getattr(self, "_claim", b"") and self._is_open and self._lease.is_own and not self._lease.is_inherited:
             lease = self._lease
             # Only the key and the token are passed on, so that the queue object and its lease can end, too.
@@ -292,9 +348,10 @@ class AsyncClaim(AsyncHold):
 
 
 class AsyncQueue(AsyncWorkQueue):
-    """A queue of items for workers; made by `kv.queue(name)`.
+    """A durable queue of items for workers; made by `kv.queue(name)`.
 
-    All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
+    Iterating over the queue claims one item after another, without end. All claims of one object share a lease, which
+    `close` or the end of the queue's `with` block revokes.
     """
 
     def __init__(
@@ -310,10 +367,21 @@ class AsyncQueue(AsyncWorkQueue):
         self._choice = EntryChoice(self._prefix)
 
     async def put(self, value: Payload, *, priority: int = 0, timeout: float | None = None) -> bytes:
-        """Append an item. Text and bytes are stored as they are, and other values as JSON: see `json` of a claim.
+        """Add an item to the queue.
 
-        Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest, and TypeError for
-        None and for what JSON cannot express.
+        Args:
+            value: Text and bytes are stored as they are. Dicts, lists, tuples and numbers are stored as JSON, which
+                `json()` of a claim parses.
+            priority: Items with a larger number are claimed first. It must be between -10**9 and 10**9.
+            timeout: The time limit in seconds for each of the two requests. None uses the client's default.
+
+        Returns:
+            The id of the item.
+
+        Raises:
+            InvalidRequest: The priority is out of range, or the value is too large.
+            TypeError: The value is None, or cannot be expressed as JSON.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         value = _stored(value)
         priority = checked_priority(priority)
@@ -327,29 +395,42 @@ class AsyncQueue(AsyncWorkQueue):
         return item
 
     async def __aiter__(self) -> AsyncIterator[AsyncClaim]:
-        """Claim one item after the other, for ever: `async for item in queue: async with item: ...`."""
+        """Claim one item after another, without end: `async for item in queue: async with item: ...`."""
         while True:
             yield await self.claim()
 
     @begins_block
     async def claim(self, timeout: float | None = None) -> AsyncClaim:
-        """Claim the next item; wait for one for `timeout` seconds at most (None: no limit; 0: do not wait).
+        """Claim the next item, and wait for one if there is none.
 
-        The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
-        the item. The waiting goes on through outages. Raises NotAcquired when there was no item in time.
+        The claim lasts until `ack`, `nack`, or the end of this object's lease. Unless the item was acknowledged,
+        another worker can then claim it. Once the client has reached the cluster, the wait continues through outages.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 does not wait.
+
+        Returns:
+            The claim. The call can also begin a block, as in `async with queue.claim() as claim:`.
+
+        Raises:
+            NotAcquired: There was no unclaimed item in time.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._claim(timeout, self._next, AsyncClaim._withdraw)
 
     async def _next(self, idle: IdleWorker) -> AsyncClaim:
-        """As `claim`. Raises LockLost or LeaseNotFound when the worker's lease ended meanwhile."""
+        """Wait for an item and claim it. Raises LockLost or LeaseNotFound if the worker's lease ends meanwhile."""
         lease = idle.lease
         while True:
             lease.check()
+            # First try an item from the previous read, which saves a read if nothing was queued since.
             for item in () if self._choice.is_outdated else self._choice.take():
                 taken = await self._try_claim(item, idle, self._choice.is_unchanged)
                 if taken is not None:
                     return taken
             free, is_any_claimed, revision, is_quiet = await self._find_unclaimed()
+            # The coordinator claims an item itself only if there are fewer idle workers to wake than free items.
             if free and not (idle.is_coordinator and await idle.wake_others(len(free)) >= len(free)):
                 self._choice.on_read(free, revision, is_quiet=is_quiet)
                 (item,) = self._choice.take()
@@ -366,14 +447,30 @@ class AsyncQueue(AsyncWorkQueue):
             await idle.wait(revision, needs_upkeep=bool(free) or is_any_claimed)
 
     async def items(self) -> list[Item]:
-        """All items, in queue order."""
+        """List the items in the queue, including those that are claimed.
+
+        Returns:
+            The items, ordered by priority and then by age. Failed items are not included.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         found = await self.kv.range(prefix=self._prefix + b"i/")
         claims = await self.kv.range(prefix=self._prefix + b"c/", keys_only=True, revision=found.revision)
         taken = {claim.key[len(self._prefix) + 2 :] for claim in claims.kvs}
         return [self._item(kv, taken) for kv in found.kvs if self._is_item(kv)]
 
     async def failed(self) -> list[Item]:
-        """The items that were claimed `attempts` times without success. No worker gets them."""
+        """List the items that were claimed `attempts` times without being acknowledged.
+
+        No worker gets these items until `retry` returns them to the queue.
+
+        Returns:
+            The failed items, ordered by priority and then by age.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         found = await self.kv.range(prefix=self._prefix + b"x/")
         counts = await self.kv.range(prefix=self._prefix + b"n/", revision=found.revision)
         attempts = {count.key[len(self._prefix) + 2 :]: count.value for count in counts.kvs}
@@ -381,7 +478,17 @@ class AsyncQueue(AsyncWorkQueue):
         return [item._replace(attempts=int(attempts.get(item.id, 0))) for item in items]
 
     async def retry(self, item: bytes) -> bool:
-        """Return a failed item to the queue by its id. Returns whether it existed."""
+        """Return a failed item to the queue, with its count of attempts reset.
+
+        Args:
+            item: The id of the item.
+
+        Returns:
+            True if the item was returned, and False if no failed item has this id.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return item_number(item) > 0 and await self._move(b"x/", b"i/", item)
 
     def _is_item(self, kv: KeyValue) -> bool:
@@ -393,7 +500,7 @@ class AsyncQueue(AsyncWorkQueue):
         return Item(name, kv.value, priority, kv.version - 1, name in taken)
 
     async def _move(self, source: bytes, target: bytes, item: bytes) -> bool:
-        """Move an item that nobody has claimed to another table."""
+        """Move an item from one table to another. Returns False if the item does not exist or is claimed."""
         old, claim, attempts = self._prefix + source + item, self._prefix + b"c/" + item, self._prefix + b"n/" + item
         while True:
             kv = await self.kv.get_kv(old)
@@ -411,11 +518,28 @@ class AsyncQueue(AsyncWorkQueue):
                 return done.succeeded
 
     async def length(self) -> int:
-        """The number of items, claimed ones included."""
+        """Count the items in the queue.
+
+        Returns:
+            The number of items, including those that are claimed, but not those that have failed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return (await self.kv.range(prefix=self._prefix + b"i/", count_only=True)).count
 
     async def remove(self, item: bytes) -> bool:
-        """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
+        """Remove an item, whether it is waiting, claimed or failed. A worker that has claimed it loses its claim.
+
+        Args:
+            item: The id of the item.
+
+        Returns:
+            True if the item existed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         if not item_number(item):
             return False
         for table, other in ((b"i/", b"c/"), (b"x/", b"n/")):
@@ -426,7 +550,7 @@ class AsyncQueue(AsyncWorkQueue):
         return False
 
     async def _try_claim(self, item: KeyValue, idle: IdleWorker, *conditions: Compare) -> AsyncClaim | None:
-        """None when another worker was faster, or when a condition does not hold."""
+        """Try to claim an item. Returns None if another worker was faster, or if one of the conditions fails."""
         lease, may_exist = idle.lease, False
         claim, claim_id = self._prefix + b"c/" + item.key[len(self._prefix) + 2 :], lease.new_name()
 
@@ -437,7 +561,8 @@ class AsyncQueue(AsyncWorkQueue):
             txn = self.kv.txn().if_(ModRevision(item.key) == item.mod_revision, missing(claim), *conditions)
             txn = txn.then(Put(claim, claim_id, lease=lease.id), _touch(item.key), Get(item.key))
             try:
-                # A claim whose answer was lost is taken up, because a new one would use another attempt of the item.
+                # If the answer to an earlier attempt was lost, look for the claim that it may have made. Claiming again
+                # would use up another attempt of the item.
                 return await (txn.else_(Get(item.key), Get(claim)) if was_sent else txn).commit()
             except RaftKVError as error:
                 may_exist = was_sent or error.may_have_happened
@@ -454,23 +579,21 @@ class AsyncQueue(AsyncWorkQueue):
             if not (found and all(found) and found[1][0].value == claim_id.encode()):
                 return None
             token = found[1][0].create_revision
-        lease.check()  # it may have expired before the answer arrived
+        lease.check()  # the lease may have expired before the answer arrived
         self._choice.on_claimed()
         return AsyncClaim(self, item._replace(value=found[0][0].value), claim, token, lease)
 
     async def _delay(self, item: bytes, claim: bytes, seconds: float) -> None:
-        """Keep an item claimed for some seconds, by a lease that nobody renews,
-        unless another worker has claimed it.
-        """
+        """Block an item for `seconds` with a claim on a lease that nobody renews, unless it is claimed already."""
         lease = await reserve.grant(self.kv, seconds, ends_work=False, holds=True)
         put = Put(claim, "delayed", lease=lease.id)
         if not (await self.kv.txn().if_(exists(item), missing(claim)).then(put).commit()).succeeded:
             await self.kv.lease_revoke(lease.id)
 
     async def _withdraw_claim(self, lease: LeaseHandle, claim: bytes, ours: Compare) -> None:
-        """Delete a claim that may exist although the call failed.
+        """Delete a claim that may exist although the call of `claim` has failed.
 
-        It would not expire, because its lease is kept alive.
+        The claim would never expire, because its lease is renewed.
         """
         with suppress(RaftKVError):
             await release(
@@ -478,7 +601,7 @@ class AsyncQueue(AsyncWorkQueue):
             )
 
     async def _find_unclaimed(self) -> Unclaimed:
-        """The first items that no worker has claimed."""
+        """Read the first unclaimed items. Items that have used up their attempts are moved to the failed ones."""
         start, limit, length = b"", min(max(self._read_max, self._choice.spread), ITEMS_READ_MAX), len(self._prefix) + 2
         is_any_claimed = False
         unclaimed: list[KeyValue] = []
@@ -486,10 +609,12 @@ class AsyncQueue(AsyncWorkQueue):
             # Claims have the names of their items, so both pages cover the same part of the queue.
             tables = (self._prefix + b"i/", self._prefix + b"c/")
             parts = [page(table, limit=limit, start=start and table + start, keys_only=True) for table in tables]
+            # Both branches read the same pages. The condition only reports whether anything was queued.
             done = await self.kv.txn().if_(self._choice.is_unchanged).then(*parts).else_(*parts).commit()
             items, claims = ranges_of(done)
             taken = {claim.key[length:] for claim in claims.kvs}
             is_any_claimed = is_any_claimed or bool(taken)
+            # If the page of claims was cut, it is unknown whether the items beyond its last key are claimed.
             known_to = claims.kvs[-1].key[length:] if claims.more else None
             seen = [item for item in items.kvs if known_to is None or item.key[length:] <= known_to]
             free = [item for item in seen if item.key[length:] not in taken and self._is_item(item)]
@@ -497,11 +622,12 @@ class AsyncQueue(AsyncWorkQueue):
             for item in poisoned:
                 await self._move(b"i/", b"x/", item.key[length:])
             unclaimed += [item for item in free if item not in poisoned]
-            # Items that come again and again may fill the whole page. Others of their priority come before them.
+            # Items that have failed often may fill the whole page. Fresh items of the same priority go before them, so
+            # read on until one is found, or the priority or the queue ends.
             first = unclaimed and unclaimed[0].key[: length + 10]
             is_found = any(not claims_too_many(item) or item.key[: length + 10] != first for item in unclaimed)
             if is_found or not (items.more or len(seen) < len(items.kvs)):
-                # With many workers, their claims are at the beginning of the queue.
+                # Claimed items are at the head of the queue, so the next read has to be long enough to pass them.
                 self._read_max = min(ITEMS_READ + 2 * len(taken), ITEMS_READ_MAX)
                 return Unclaimed(in_order(unclaimed, self._prefix), is_any_claimed, done.revision, done.succeeded)
             start = (seen[-1].key if seen else claims.kvs[-1].key)[length:] + b"\0"

@@ -1,10 +1,10 @@
-"""Whether a prefix is that of a queue of jobs or items. The leader asks this before its upkeep changes anything there.
+"""Decides whether a prefix belongs to a queue of jobs or items, before the leader's upkeep changes anything there.
 
-Clients register a queue by the value MARK in its wake-up key (idle_workers.py). They write that key anyway whenever
-they queue work, so the mark needs neither a request nor a key of its own, and it is deleted with the queue.
+Clients register a queue by writing the value MARK to its wake-up key (idle_workers.py). They write that key anyway
+whenever they queue work, so the mark needs neither a request nor a key of its own, and it is deleted with the queue.
 
-Clients up to version 0.3.0 leave that key empty, and so erase the mark. Such a queue counts if its content proves it:
-its counter `NAME/n` has counted a job or an item that can be decoded.
+Clients up to version 0.3.0 write an empty value, which erases the mark. Such a prefix still counts as a queue if it has
+a valid job or item whose number is within the queue's counter `NAME/n`.
 """
 
 from typing import Final
@@ -18,13 +18,13 @@ from raftkv.client.recipes.queue import item_number
 from raftkv.client.sansio.txn import Get
 
 KEYS_TRIED: Final = 16
-"""So many keys of a table are tried as a proof: the first ones may be damaged, or belong to another program."""
+"""How many keys of a table are examined for proof. The first ones may be damaged, or belong to another program."""
 
 
 async def is_queue(kv: ClientOperations, prefix: bytes, job_id: bytes) -> bool:
-    """Whether the prefix has the mark of a queue, or is proven to be the queue of an older client.
+    """Whether the prefix has the mark of a queue, or its content proves that it is the queue of an older client.
 
-    `job_id`: that of a job that may be there. It is tried as a proof first, so that other keys cannot hide it.
+    `job_id` names a job that may be there. That job is examined first, so that other keys cannot hide it.
     """
     wake_ups, counters = await read(kv, Get(prefix + WAKE_UP_KEY), Get(prefix + b"n"))
     if wake_ups.kvs and wake_ups.kvs[0].value:
@@ -32,7 +32,7 @@ async def is_queue(kv: ClientOperations, prefix: bytes, job_id: bytes) -> bool:
     counter = counters.kvs[0].value if counters.kvs else b""
     if not counter.isdigit() or len(counter) > 19:
         return False
-    # Each item was written with the wake-up key, whereas jobs that are on hold or wait for others were not.
+    # Every item is written together with the wake-up key, but jobs that are on hold or have dependencies are not.
     has_item = bool(wake_ups.kvs) and await _has_item(kv, prefix, int(counter))
     return has_item or await _has_job(JobTable(kv, prefix), int(counter), job_id)
 
@@ -47,7 +47,7 @@ async def _has_job(table: JobTable, counted: int, job_id: bytes) -> bool:
     if _is_counted(table.job_in(documents), counted):
         return True
     start = b""
-    for _ in range(KEYS_TRIED):  # one at a time, because each may be large and the first one nearly always decides
+    for _ in range(KEYS_TRIED):  # one job per read, because each may be large and the first one nearly always decides
         (documents,) = await read(table.kv, page(table.prefix + b"j/", limit=1, start=start))
         if _is_counted(table.job_in(documents), counted):
             return True

@@ -1,6 +1,6 @@
-"""Finds the queues of a cluster, which the store does not list, by reading the names of keys.
+"""Finds the queues of a cluster by scanning the names of keys, because the store has no list of queues.
 
-The large tables of a queue and of Celery are skipped, so the search does not take longer with each job or result.
+The scan skips the large tables of queues and of Celery, so it does not take longer with each job or result.
 """
 
 import re
@@ -28,9 +28,10 @@ _CELERY_TABLE: Final = re.compile(
 
 
 async def find_prefixes(kv: ClientOperations, table: bytes) -> list[bytes]:
-    """Each `NAME/` that has keys below `NAME/TABLE`, or the key itself, among the keys that the user may read. Sorted.
+    """Return, sorted, each prefix `NAME/` that has this table, among the keys that the user may read.
 
-    Raises PermissionDenied if the user may not read all keys, and has logged in without a name.
+    A `table` that ends in a slash matches all keys below `NAME/TABLE`. Any other matches only that key. Raises
+    PermissionDenied if the user may not read all keys and the client does not know the user's name.
     """
     wanted = re.compile(rb"(.+/)" + re.escape(table) + (b"" if table.endswith(b"/") else rb"\Z"), re.DOTALL)
     found: set[bytes] = set()
@@ -42,9 +43,10 @@ async def find_prefixes(kv: ClientOperations, table: bytes) -> list[bytes]:
 async def key_pages(
     kv: ClientOperations, skip: Callable[[bytes], bytes] = lambda _: b""
 ) -> AsyncIterator[Sequence[KeyValue]]:
-    """The keys that the user may read, without values and without the rest of each large table.
+    """Yield pages of the keys that the user may read, without values. Skips the rest of a table that fills a page.
 
-    `skip` gets the last key of a page, and may return a later key at which to continue. Raises as `find_prefixes`.
+    `skip` gets the last key of a page, and may return a later key at which to continue. Raises PermissionDenied if the
+    user may not read all keys and the client does not know the user's name.
     """
     try:
         async for keys in _pages(kv, *_ALL_KEYS, skip):
@@ -60,7 +62,7 @@ async def key_pages(
 
 
 async def readable_ranges(kv: ClientOperations) -> Sequence[tuple[bytes, bytes]]:
-    """What the roles of the user permit to read, sorted. A single key has an empty end."""
+    """The sorted key ranges that the user's roles may read. The range of a single key has an empty end."""
     permissions = [each for role in await kv.user_get(kv._user_name) for each in await kv.role_get(role)]
     return sorted({(each.key, each.range_end) for each in permissions if each.kind != "write"})
 
@@ -79,7 +81,7 @@ async def _pages(
 
 
 async def _behind_large_table(kv: ClientOperations, first: bytes, last: bytes) -> bytes:
-    """The end of the table of a queue that has filled the page from `first` to `last`. Empty if there is none."""
+    """If one large table has filled the page from `first` to `last`, return the key after that table, else b""."""
     if (match := _CELERY_TABLE.search(last)) and first.startswith(last[: match.end()]):
         return prefix_range_end(last[: match.end()])
     for match in _LARGE_TABLE.finditer(last):
@@ -89,6 +91,7 @@ async def _behind_large_table(kv: ClientOperations, first: bytes, last: bytes) -
                 (counter,) = await read(kv, Get(queue + b"/n"))
             except PermissionDenied:
                 continue
+            # Other data can have keys of the same shape. Only a prefix with a counter is taken for a queue.
             if counter.kvs:
                 return prefix_range_end(table)
     return b""

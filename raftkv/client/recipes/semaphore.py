@@ -1,13 +1,9 @@
-"""Semaphore: a limited capacity, shared by weight; the highest priority goes first, then the oldest.
+"""Semaphore: a limited capacity that is shared by weight. The highest priority goes first, then the oldest waiter.
 
-A waiter has a key under `NAME/q/`, a holder one under `NAME/h/`, both on the owner's lease. Only the head of the
-queue may enter, once its weight fits beside those of the holders. So small requests cannot overtake a large one for
-ever.
-
-The move from q to h is one transaction, on the condition that no holder and no capacity was written since the sum of
-the weights was read (deletions only free capacity). So the sum never exceeds the capacity. A waiter waits for the entry
-before it; the head waits for any holder to leave. In a long queue, only the first entry of each priority reads all of
-it. The create revision of the key under h is the fencing token: it grows in the order in which holders entered.
+A waiter has a key under `NAME/q/` and a holder under `NAME/h/`, both on the owner's lease. Only the head of the queue
+may enter, once its weight fits, so small requests cannot starve a large one. A waiter waits for the entry before it,
+and the head waits for any holder to leave. The create revision of the key under `h/` is the fencing token, so tokens
+grow in the order in which holders entered.
 
 `blocking/semaphore.py` forwards to this file.
 """
@@ -30,11 +26,20 @@ from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0
-SHORT_QUEUE = 20  # so many keys are read as a whole
+SHORT_QUEUE = 20  # a semaphore with at most this many keys is read in one request
 
 
 class Entry(NamedTuple):
-    """A holder or a waiter."""
+    """A holder or a waiter of a semaphore.
+
+    Attributes:
+        key: The key of the entry.
+        created: The create revision of the key. For a holder, this is the fencing token.
+        lease: The id of the lease that the key is attached to.
+        weight: How much of the capacity the entry holds or asks for.
+        priority: The priority that was given to `kv.semaphore`.
+        owner: The `owner` that was given to `kv.semaphore`, or HOST:PID.
+    """
 
     key: bytes
     created: Revision
@@ -45,7 +50,14 @@ class Entry(NamedTuple):
 
 
 class SemaphoreStatus(NamedTuple):
-    """A semaphore at one revision: its capacity, its holders, and its waiters in order."""
+    """The state of a semaphore at one revision.
+
+    Attributes:
+        revision: The revision at which the state was read.
+        capacity: The capacity that the cluster has stored, or 0 if there is none yet.
+        held: The holders.
+        waiting: The waiters, in the order in which they will enter.
+    """
 
     revision: Revision
     capacity: int
@@ -54,12 +66,12 @@ class SemaphoreStatus(NamedTuple):
 
     @property
     def used(self) -> int:
-        """The weight of all holders."""
+        """The total weight of the holders."""
         return sum(entry.weight for entry in self.held)
 
 
 def semaphore_status(prefix: bytes, found: RangeResult) -> SemaphoreStatus:
-    """Reads the status from all keys under NAME/."""
+    """Build the status from a read of all keys under `NAME/`."""
     held, waiting, capacity = [], [], 0
     for kv in found.kvs:
         tail = kv.key[len(prefix) :]
@@ -74,9 +86,9 @@ def semaphore_status(prefix: bytes, found: RangeResult) -> SemaphoreStatus:
 
 
 def blockers(status: SemaphoreStatus, key: bytes) -> tuple[bool, list[bytes]]:
-    """Whether the waiter `key` may enter now; if not, the keys of which one has to be deleted before it can.
+    """Return whether the waiter `key` may enter now, and if not, the keys whose deletion it has to wait for.
 
-    Raises LockLost when the waiter's key does not exist any more.
+    One of those keys must go before the waiter can enter. Raises LockLost if the waiter's own key is gone.
     """
     position = next((position for position, entry in enumerate(status.waiting) if entry.key == key), None)
     if position is None:
@@ -89,7 +101,7 @@ def blockers(status: SemaphoreStatus, key: bytes) -> tuple[bool, list[bytes]]:
 
 
 def _capacity(limit: KeyValue) -> int:
-    """0 if it is no number, which version 0.1 accepted: `resize` mends it."""
+    """The stored capacity, or 0 if it is not a number. Version 0.1 accepted such values, and `resize` repairs them."""
     return int(limit.value) if limit.value.isdigit() else 0
 
 
@@ -99,9 +111,11 @@ def _entry(kv: KeyValue) -> Entry:
 
 
 class AsyncSemaphore(AsyncAcquirable):
-    """A share of a semaphore; made by `kv.semaphore(name, capacity)`.
+    """A semaphore with weights and priorities; made by `kv.semaphore(name, capacity)`.
 
-    Tasks or threads can use it together: each gets a share.
+    Its `with` block acquires and releases a share. The end of the block raises LockLost if the share was lost
+    meanwhile, unless the block has raised an exception itself. Tasks or threads can use the same object, and each of
+    them then gets a share of its own.
     """
 
     _holders_table = b"h/"
@@ -130,14 +144,21 @@ class AsyncSemaphore(AsyncAcquirable):
 
     @property
     def _value(self) -> str:
-        """What this owner's keys say. Forked children that share the object have different ones."""
+        """The value of this owner's keys. It is built at each use, because a forked child has another HOST:PID."""
         owner = self._owner or process_name()
         return json.dumps({"weight": self._weight, "priority": self._priority, "owner": owner})
 
     async def resize(self, capacity: int) -> None:
-        """Change the capacity for all clients, whatever capacity they were made with.
+        """Change the capacity for all clients, whichever capacity they gave to `kv.semaphore`.
 
-        Holders keep their shares, also when they exceed it. Raises InvalidRequest.
+        Current holders keep their shares, even if together they exceed the new capacity.
+
+        Args:
+            capacity: The new total weight that can be held at once.
+
+        Raises:
+            InvalidRequest: The capacity is below 1.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         capacity = as_integer(capacity, "capacity")
         if capacity < 1:
@@ -146,13 +167,21 @@ class AsyncSemaphore(AsyncAcquirable):
         done = (
             await self._kv.txn().if_(exists(key)).then(Put(key, str(capacity)), Delete(self._prefix + b"bell")).commit()
         )
-        if not done.succeeded:  # two writes tell a resize from the first client's number
+        # The key is written twice, because a version above 1 tells `_check_capacity` that it was resized.
+        if not done.succeeded:
             await self._kv.put_if_absent(key, str(capacity))
             await self._kv.put(key, str(capacity))
         self._capacity = capacity
 
     async def status(self) -> SemaphoreStatus:
-        """The capacity, the holders, and the waiters in order."""
+        """Ask the cluster for the state of the semaphore.
+
+        Returns:
+            The capacity, the holders, and the waiters in order, all at one revision.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return semaphore_status(self._prefix, await self._kv.range(prefix=self._prefix))
 
     standing = status
@@ -164,10 +193,10 @@ class AsyncSemaphore(AsyncAcquirable):
         return await self._take(owner, deadline, self._join)
 
     async def _check_capacity(self) -> None:
-        """Create the semaphore with this capacity, or check that it has it. Raises InvalidRequest.
+        """Create the semaphore with this object's capacity, or check the stored one. Raises InvalidRequest.
 
-        After a resize, which has written the key again, the capacity of the cluster counts for all: programs that run,
-        and those that start with the old number, go on.
+        After a resize, the key's version is above 1 and the stored capacity applies to all clients. So programs that
+        are running, or that start with the old number, keep working.
         """
         key = self._prefix + b"limit"
         if await self._kv.put_if_absent(key, str(self._capacity)):
@@ -211,22 +240,26 @@ class AsyncSemaphore(AsyncAcquirable):
         return self._prefix + b"q/" + place.key[len(self._prefix) + 2 :]
 
     async def _withdraw(self, place: Place) -> None:
+        """Leave the queue. The waiter's key is deleted separately if it is on the caller's lease, which stays."""
         try:
             if place.key and not place.token and not place.lease.is_own:
                 waiting = Place(place.lease)
                 waiting.key = self._waiting_key(place)
-                await waiting.leave()  # before `place`, which a move may have written
+                # The waiter's key goes first, so that a move still in flight cannot write the holder's key later.
+                await waiting.leave()
         finally:
             await super()._withdraw(place)
 
     async def _wait_turn(
         self, waiting: bytes, queued: Revision, holding: bytes, lease: LeaseHandle, deadline: Deadline
     ) -> Revision:
-        """The fencing token of the share; 0 when the deadline passed. Raises LockLost."""
+        """Wait for a share, and return its fencing token, or 0 at the deadline. Raises LockLost."""
         wake_up_key = self._prefix + b"bell"
         while True:
             found = await self._kv.range(prefix=self._prefix, limit=SHORT_QUEUE)
             if found.more:
+                # In a long queue, only the first waiter of each priority reads all keys. The others just wait for their
+                # predecessor.
                 before = await self._key_before(waiting, queued)
                 if before is not None:
                     keys, after = [before.key], before.mod_revision
@@ -234,7 +267,8 @@ class AsyncSemaphore(AsyncAcquirable):
                         continue
                     return 0
                 found = await self._kv.range(prefix=self._prefix)
-            # The guard of such a holder would still hold, although its weight does not count any more.
+            # A holder's key that was overwritten is off its lease. Its weight no longer counts, but its guard would
+            # still hold, so the key has to be deleted first.
             if overwritten := [kv for kv in found.kvs if is_overwritten(kv, self._prefix + b"h/")]:
                 await delete_overwritten(self._kv, overwritten[0])
                 continue
@@ -247,7 +281,7 @@ class AsyncSemaphore(AsyncAcquirable):
                     return moved
                 continue
             if status.waiting[0].key == waiting:
-                ahead = [*ahead, wake_up_key]  # a resize deletes it
+                ahead = [*ahead, wake_up_key]  # a resize deletes this key to wake the head of the queue
                 if not any(kv.key == wake_up_key for kv in found.kvs):
                     await self._kv.put_if_absent(wake_up_key, "")
                     continue
@@ -270,9 +304,10 @@ class AsyncSemaphore(AsyncAcquirable):
         return None
 
     async def _move(self, waiting: bytes, holding: bytes, lease: LeaseHandle, revision: Revision) -> Revision:
-        """Move the entry from the queue to the holders, if no holder entered and no capacity changed since `revision`.
+        """Move the entry from the queue to the holders. Returns the revision of the move, or 0 if it failed.
 
-        Returns the revision of the move, or 0.
+        The condition is that no holder and no capacity was written since `revision`, at which the weights were summed.
+        Deletions only free capacity. So a new holder never takes the total weight above the capacity.
         """
         moved = await (
             self._kv.txn()

@@ -1,8 +1,8 @@
-"""How one recipe serves both clients.
+"""Lets one implementation of a recipe serve both the asyncio client and the blocking client.
 
-A recipe is written as coroutines on the asyncio client. For the blocking client, SyncAdapter wraps each blocking method
-in a coroutine that is done when it returns. A recipe on it never suspends, so `run` completes it in one step, without
-an event loop. Leases and watches have an adapter of their own. Nothing here imports asyncio.
+A recipe is written as coroutines that call the asyncio client. For the blocking client, SyncAdapter wraps each blocking
+method in a coroutine that never suspends. So `run` can complete a recipe's coroutine in one step, without an event
+loop. Leases and watches have adapters of their own. Nothing here imports asyncio for the blocking client.
 """
 
 import os
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _tasks: "set[asyncio.Task[None]]" = set()
-"""Those that `start` has made and that still run. An event loop has only weak references to its tasks."""
+"""The tasks that `start` has created and that still run. An event loop has only weak references to its tasks."""
 
 
-# What recipes use. SyncAdapter takes the place of these classes for the blocking client.
+# The types of the client as recipes see it. With the blocking client, a SyncAdapter takes their place.
 if TYPE_CHECKING:
     ClientOperations: TypeAlias = AsyncVerbs
     GuardedOperations: TypeAlias = AsyncGuarded
@@ -55,10 +55,10 @@ else:
 
 
 def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
-    """As `run`, for a call that takes or gives up the one thing that a thread holds through a recipe object.
+    """Like `run`, for a call that acquires or releases the one thing that a thread holds through a recipe object.
 
-    An exception out of a signal handler can end it anywhere. Then the lease is not renewed any more, so that what it
-    holds becomes free, although neither the object nor the program may know of it.
+    An exception from a signal handler can interrupt the call anywhere, so that neither the object nor the program knows
+    what is held. In that case the lease is no longer renewed, and whatever it holds is freed when it expires.
     """
     try:
         return run(coroutine)
@@ -66,7 +66,7 @@ def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T
         raise
     except BaseException:
         adapter: Any = kv
-        # Another thread may have acquired what this one releases.
+        # Prefer this thread's own lease. The last lease serves a thread that releases what another one has acquired.
         lease = getattr(adapter.own, "lease", adapter.last_lease)
         if lease is not None:
             lease._abandon()
@@ -90,9 +90,9 @@ def iterate(items: AsyncIterator[T]) -> Iterator[T]:
 
 
 class BlockingHold:
-    """The base of what a recipe of the blocking client gives: a claim, for example.
+    """The base class of the objects that a recipe of the blocking client returns, such as claims.
 
-    Its methods run those of the asyncio one to their end.
+    Each method runs the coroutine of the wrapped asyncio object to completion.
     """
 
     _recipe: Callable[..., Any]
@@ -123,7 +123,7 @@ class Blocking(Remade):
 
 @contextmanager
 def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
-    """The block of an asynchronous context manager of a recipe on SyncAdapter."""
+    """Turn the asynchronous context manager of a recipe on SyncAdapter into a blocking one."""
     run_or_abandon(kv, block.__aenter__())
     try:
         yield
@@ -135,7 +135,7 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
 
 
 def new_event(kv: ClientOperations) -> "asyncio.Event":
-    """An event of threading for the blocking client, or else of asyncio."""
+    """Create a threading event for the blocking client, or an asyncio event for the asyncio client."""
     if is_blocking(kv):
         from raftkv.client.threads.lease_keepalive import Event as ThreadsEvent
 
@@ -146,7 +146,7 @@ def new_event(kv: ClientOperations) -> "asyncio.Event":
 
 
 async def let_tasks_run(kv: ClientOperations, turns: int = 1) -> None:
-    """Let other tasks go first, for so many turns of the event loop. The threads of the blocking client need none."""
+    """Yield to other tasks for `turns` iterations of the event loop. Does nothing for the blocking client."""
     if not is_blocking(kv):
         import asyncio
 
@@ -155,7 +155,7 @@ async def let_tasks_run(kv: ClientOperations, turns: int = 1) -> None:
 
 
 def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str) -> Any:
-    """Run it in the background. Returns the task; the blocking client has none, but a thread."""
+    """Run a coroutine in the background, and return its task. The blocking client uses a thread and returns None."""
     context = None if tracing.tracer is None else tracing.tracer.background_context()
     if is_blocking(kv):
         import threading
@@ -174,10 +174,11 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
 
 
 class LeaseHandle:
-    """A kept lease of either client, as recipes use it. A recipe ends its own lease, and leaves the caller's alone.
+    """A kept lease of either client, as recipes use it.
 
-    The caller's may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what`: whose lease it
-    is, for errors.
+    A recipe ends a lease that it has created (`is_own`), but never one that the caller has passed in. The caller's
+    lease may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what` names the thing that is
+    held on the lease, for error messages.
     """
 
     def __init__(self, kv: ClientOperations, lease: "AsyncKeptLease", what: str, *, is_own: bool) -> None:
@@ -190,7 +191,7 @@ class LeaseHandle:
 
     @classmethod
     async def enter(cls, kv: ClientOperations, lease: Any, what: str) -> Self:
-        """Keep a lease from `kv.lease` alive, as the recipe's own."""
+        """Enter a lease from `kv.lease`, which keeps it alive, and wrap it as the recipe's own lease."""
         return cls(kv, lease.__enter__() if is_blocking(kv) else await lease.__aenter__(), what, is_own=True)
 
     @property
@@ -203,12 +204,13 @@ class LeaseHandle:
         return getattr(self.lost, "is_inherited", False)
 
     def new_name(self) -> str:
-        """A name for a key of this lease that no other key has."""
+        """A unique name for a key on this lease: the lease id in hex, and a random part."""
         return f"{self.id:x}-{os.urandom(4).hex()}"
 
     def check(self) -> None:
         """Raise LockLost if the lease is lost, or may have expired."""
-        if self.valid_for <= 0 or (not self.is_own and self.lost.is_set()):  # that of an own lease is 0 then
+        # `valid_for` of an own lease is already 0 once it is lost.
+        if self.valid_for <= 0 or (not self.is_own and self.lost.is_set()):
             raise LockLost(f"{self.what}: its lease has ended")
 
     def check_process(self) -> None:
@@ -217,15 +219,15 @@ class LeaseHandle:
             raise inherited_error(self.what)
 
     def check_owner(self) -> None:
-        """As `check_process`, before an object forgets what it holds.
+        """Raise NotHeld in a forked child, and InvalidRequest in another event loop than the client's.
 
-        Raises InvalidRequest in another event loop than the client's.
+        An object calls this before it forgets what it holds, so that a refused release changes nothing.
         """
         self.check_process()
         self.kv._check_loop()
 
     async def end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
-        """End it if it is the recipe's own. Arguments and result are those of KeptLease._end."""
+        """End the lease if it is the recipe's own. The arguments and the result are those of KeptLease._end."""
         if not self.is_own:
             return None
         ended = self.kept._end(key, create_revision)
@@ -273,7 +275,7 @@ class SyncAdapter(Remade):
         self.kv = kv
         self.last_lease: object = None
         self.own = threading.local()
-        """`lease` is the last one of this thread."""
+        """In its attribute `lease`, each thread finds the last lease that it has created itself."""
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self.kv, name)
@@ -291,21 +293,21 @@ class SyncAdapter(Remade):
 
     @property
     def _user_name(self) -> str:
-        """As the client's property."""
+        """The value of the wrapped client's property."""
         return str(self.kv._user_name)
 
     @property
     def _was_reached(self) -> bool:
-        """As the client's property."""
+        """The value of the wrapped client's property."""
         return bool(self.kv._was_reached)
 
     @property
     def _finds_changes_quickly(self) -> bool:
-        """As the client's property."""
+        """The value of the wrapped client's property."""
         return bool(self.kv._finds_changes_quickly)
 
     def _check_loop(self) -> None:
-        """A blocking client works everywhere."""
+        """Do nothing, because a blocking client is not tied to an event loop."""
 
     def txn(self) -> Txn[Awaitable[TxnResult]]:
         """As the client's method. `commit` returns a coroutine."""
@@ -337,7 +339,7 @@ def is_blocking(kv: object) -> bool:
 
 
 def blocking(kv: object) -> ClientOperations:
-    """ClientOperations of a blocking client."""
+    """Wrap a blocking client so that recipes can call it like an asyncio client."""
     adapter: Any = SyncAdapter(kv)
     operations: ClientOperations = adapter
     return operations

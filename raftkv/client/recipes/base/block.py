@@ -1,7 +1,8 @@
-"""The two ends of a block that holds something.
+"""Helpers for the start and the end of a `with` block that holds something.
 
-A coroutine that acquires something can also begin its block: `async with queue.claim() as item:`. A block that is
-interrupted frees what it holds, although it can wait neither for long nor, in a cancel scope, at all.
+`begins_block` lets a coroutine that acquires something also begin a block: `async with queue.claim() as item:`.
+`free_eventually` frees what an interrupted block holds, although such a block cannot wait for long, and in a cancel
+scope cannot wait at all.
 """
 
 from contextlib import suppress
@@ -15,11 +16,11 @@ from raftkv.client.recipes.base.reports import warn
 from raftkv.errors import ClientClosed, RaftKVError
 
 CANCELLED_WAIT_S: Final = 1.0
-"""How long a task that is cancelled again still waits for `free_eventually`: its client may be closed next."""
+"""How long a task that is cancelled again still waits in `free_eventually`, since its client may be closed next."""
 
 
 class Holding(Protocol):
-    """What ends with its block."""
+    """Something that is held, and is released at the end of its `async with` block."""
 
     async def __aenter__(self) -> Any: ...
 
@@ -33,9 +34,9 @@ H = TypeVar("H", bound=Holding)
 
 
 class Block(Coroutine[Any, Any, H], Generic[H]):
-    """The call of a method with `begins_block`.
+    """The result of calling a method with `begins_block`: both a coroutine and an asynchronous context manager.
 
-    It stays a coroutine, because programs pass it to asyncio.create_task.
+    It has to be a real coroutine, because programs pass it to asyncio.create_task.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, H]) -> None:
@@ -65,7 +66,7 @@ class Block(Coroutine[Any, Any, H], Generic[H]):
 
 
 def begins_block(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Block[H]]:
-    """`await method()` returns what is held, and `async with method()` holds it until the end of the block."""
+    """Decorate a method that acquires something, so that both `await method()` and `async with method()` work."""
 
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> Block[H]:
@@ -77,9 +78,10 @@ def begins_block(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Blo
 async def free_eventually(
     kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[object]]
 ) -> None:
-    """Wait for one `attempt`, and repeat it in the background for as long as `held` is valid. Raises no RaftKVError.
+    """Wait for one call of `attempt`. If it fails temporarily, repeat it in the background while `held` is valid.
 
-    A cancellation does not stop it. `what` it does, for the log.
+    Cancelling the caller does not stop the attempts, and no RaftKVError is raised. `what` describes the action for the
+    log.
     """
 
     async def free() -> None:

@@ -1,8 +1,9 @@
 """The event `lost` of a lock, a claim or the like: set when its key is deleted or overwritten, or its lease is lost.
 
-The first use of the event has to tell a loss that has happened before. A blocking client asks the cluster then. An
-asyncio client cannot, because a property does not wait: it has watched the key since it was WATCHED_AFTER_S old. So
-a short hold costs no request. From the first use on, a task or a thread waits for the loss.
+The watch starts lazily, so that a short hold costs no request. But the first use of the event must also report an
+earlier loss. The blocking client asks the cluster at that moment. The asyncio client cannot, because a property cannot
+wait, so it starts the watch by itself once the hold is WATCHED_AFTER_S old. From the first use on, a task or a thread
+waits for the loss.
 """
 
 import _thread
@@ -24,13 +25,13 @@ if TYPE_CHECKING:
 
 WATCHED_AFTER_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
-"""The timeout of the first check."""
+"""The timeout of the read that checks the keys before the watch starts."""
 
 
 class ClaimWatch:
-    """Watches the keys of one hold, which have these create revisions.
+    """Watches the keys of one hold. `keys` maps each of them to its create revision.
 
-    The hold is lost when one of them is deleted, or when the first one is not on the lease any more.
+    The hold is lost when one of the keys is deleted, or when the first key is no longer attached to the lease.
     """
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision], acquired_at: float | None = None) -> None:
@@ -42,7 +43,7 @@ class ClaimWatch:
         self._is_begun = False
         self._is_lost = False
         self.is_over = False
-        """Whether the holder has begun to give it up."""
+        """Whether the holder has begun to release the hold. From then on, a deleted key is not a loss."""
         self._short_until = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: Any = None
@@ -54,7 +55,7 @@ class ClaimWatch:
 
     @property
     def lost(self) -> "asyncio.Event":
-        """The event. In a forked child it is that of the lease, which counts as set."""
+        """The event, whose first use starts the watch. A forked child gets the lease's event, which counts as set."""
         if self._lease.is_inherited:
             return self._lease.lost
         event = self._made_event()
@@ -63,29 +64,29 @@ class ClaimWatch:
 
     @property
     def is_lost(self) -> bool:
-        """Whether it is known to be lost. This starts no watch."""
+        """Whether the hold is known to be lost. This does not start the watch."""
         return self._is_lost or (not self.is_over and self._lease.lost.is_set())
 
     @property
     def valid_for(self) -> float:
-        """That of the lease, or 0 when it is lost. Unless the hold is still short, it is watched from now on."""
+        """The lease's `valid_for`, or 0 if the hold is lost. Starts the watch if the hold is WATCHED_AFTER_S old."""
         if not (self._is_begun or self._lease.is_inherited) and monotonic() >= self._short_until:
             self._begin()
         return 0.0 if self._is_lost else self._lease.valid_for
 
     def lose(self) -> None:
-        """Set the event, also if it is made later."""
+        """Record the loss and set the event. An event that is created later counts as set, too."""
         self._is_lost = True
         if self._events:
             self._events[0].set()
 
     def follow(self, watch: Coroutine[Any, Any, None]) -> None:
-        """Begin at once, with a watch of the holder's own that calls `lose`."""
+        """Start the holder's own watch at once, in place of the default one. That watch has to call `lose`."""
         self._is_begun = True
         self._task = start(self._kv, watch, "raftkv-grant")
 
     def end(self) -> None:
-        """The holder gives it up, which is no loss. Call this before the request that deletes the key."""
+        """Stop watching, because the holder releases the hold. Call this before the request that deletes the key."""
         if self.is_lost:
             self.lose()
         self.is_over = True
@@ -95,13 +96,14 @@ class ClaimWatch:
             self._task.cancel()
 
     def after_drop(self, clean_up: Callable[[], None]) -> None:
-        """The garbage collector has found the hold. End the watch and call `clean_up`, but not in the collector.
+        """End the watch and call `clean_up` soon, after the garbage collector has found the hold.
 
-        That runs in any thread, in the middle of any call, whose locks it could wait for.
+        Neither is done in the collector itself. The collector runs in any thread and in the middle of any call, so it
+        could deadlock on a lock that the interrupted call holds.
         """
 
         def call() -> None:
-            self.lose()  # the program may have kept the event alone
+            self.lose()  # the program may still have the event, although it has dropped the hold
             self.end()
             clean_up()
 
@@ -126,14 +128,14 @@ class ClaimWatch:
             from raftkv.client.aio.home_loop import running_loop
 
             if running_loop() is not self._loop:
-                return  # another thread asks. The timer begins the watch
+                return  # called from another thread; the timer will start the watch in the right loop
         self._is_begun = True
         revision = run(self._check()) if is_blocking(self._kv) else None
         if not self._is_lost:
             self._task = start(self._kv, self._watch(revision), "raftkv-claim")
 
     async def _check(self) -> Revision:
-        """Set the event if the hold is lost by now. Returns the revision of the answer, or 0 without one."""
+        """Read the keys, and set the event if the hold is lost. Returns the read's revision, or 0 if it failed."""
         reads = [Range(key, keys_only=True) for key in self._keys]
         try:
             done = await self._kv.txn().then(*reads).commit(timeout=CHECK_TIMEOUT_S)
@@ -150,12 +152,12 @@ class ClaimWatch:
             self.lose()
 
     async def _watch(self, revision: Revision | None) -> None:
-        """Wait until the hold is lost or given up. `revision`: that of the first check, if there was one."""
+        """Wait until the hold is lost or released. `revision` is the result of `_check`, or None if it has not run."""
         seen = await self._check() if revision is None else revision
         keys, forever = list(self._keys), Deadline(None)
         while not (self._is_lost or self.is_over):
             try:
-                # If the check had no answer, the first wait ends at once and makes up for it.
+                # If the check has failed, `after=1` makes the first wait return at once with the current keys.
                 found = await wait_keys(
                     self._kv, keys, until="differs", any=True, after=seen or 1, deadline=forever, lease=self._lease
                 )

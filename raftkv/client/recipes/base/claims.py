@@ -1,6 +1,6 @@
-"""What queues and jobs have in common: the lease of a worker, its wait for work, and its claims.
+"""What queues of items and of jobs have in common: a worker's lease, its wait for work, and its claims.
 
-Grants of a pool are held as claims are.
+The grants of a pool use the same base class as claims.
 
 `blocking/claims.py` forwards to this file.
 """
@@ -33,13 +33,13 @@ C = TypeVar("C")
 
 
 class SharedLease:
-    """The lease that all claims of one object share. The first claim grants it; it is replaced after it was lost.
+    """The lease that all claims of one queue object share. It is granted for the first claim, and replaced if lost.
 
     Several tasks or threads may call `enter` at once. All get the same lease, and a second one that was granted
     meanwhile is revoked. Each forked child that uses the object has a lease of its own.
 
-    The lease ends when the program has dropped the object and all its claims: nobody could acknowledge them any more.
-    Those in `tokens` can be reported by their token alone, so the lease stays for them.
+    The lease ends when the program has dropped the object and all its claims, because nobody could acknowledge them any
+    more. The exception is the claims in `tokens`: their token is enough to report their result, so the lease stays.
     """
 
     def __init__(self, kv: ClientOperations, ttl: float, user_lease: Any) -> None:
@@ -47,7 +47,8 @@ class SharedLease:
         self._ttl = ttl
         self._user_lease = user_lease
         self._current: dict[int, LeaseHandle] = {}  # by process id; setdefault is atomic between threads
-        self.tokens: set[tuple[str, Revision]] = set()  # with the id of the job: claims of one batch share a token
+        # Job id and token, because the claims of one batch share a token.
+        self.tokens: set[tuple[str, Revision]] = set()
 
     def __del__(self) -> None:
         lease = getattr(self, "_current", {}).get(os.getpid())  # `__init__` may have been interrupted
@@ -68,18 +69,21 @@ class SharedLease:
         return entered
 
     async def end(self, only: LeaseHandle | None = None) -> None:
-        """Revoke the lease, and with it all claims. With `only`, do so only if that is still the current lease."""
+        """Revoke the lease, and with it all claims. If `only` is given, do so only if it is still the current lease."""
         current = self._current.get(os.getpid())
         if current is None or (only is not None and current is not only):
             return
-        current.check_owner()  # before it is forgotten
+        current.check_owner()  # if this raises, the lease must still be known
         lease = self._current.pop(os.getpid(), None)
         if lease is not None:
             await lease.end()
 
 
 def _shown(hold: Any) -> str:
-    """`<JobClaim 'a': token 41>`, for either client. It does not use `lost`, which would begin to watch the claim."""
+    """The repr of a hold of either client, such as `<JobClaim 'a': token 41>`.
+
+    It avoids `lost`, which would start a watch.
+    """
     name = printable(hold.id) if isinstance(hold.id, bytes) else hold.id
     own = getattr(hold, "_async", hold)
     is_held = not own._watch.is_lost and own._lease.valid_for
@@ -87,38 +91,56 @@ def _shown(hold: Any) -> str:
 
 
 class AsyncHold:
-    """The base of claims and grants."""
+    """The base class of claims on items and jobs, and of the grants of a pool."""
 
     __reduce__ = refuse_pickle
     __repr__ = _shown
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
-        """It is lost when one of `keys` has not its create revision any more. That of the first one is the token."""
+        """`keys` maps the keys of the hold to their create revisions, of which the first is the fencing token.
+
+        The hold is lost when one of the keys no longer has its create revision.
+        """
         self._lease = lease
         self._keys = keys
         self._watch = ClaimWatch(lease, keys)
         self._is_open = True
         self._is_late = False
-        """Whether it was still held when it was given up, and an outage has delayed that."""
+        """Whether the hold was still valid when its release began, but an outage has delayed the release."""
         self.token: Revision = next(iter(keys.values()))
-        """The fencing token."""
+        """The fencing token of this claim or grant."""
 
     @property
     def lost(self) -> "asyncio.Event":
-        """An event, set when it was taken away, or when its lease has ended or may have expired without a renewal.
+        """An event that is set when this claim or grant is lost.
 
-        An item can be removed, a job can be cancelled or exceed a time limit, and the cluster can end a grant.
-        Giving it up does not set the event.
+        That happens when its lease has ended, or may have expired because no renewal succeeded. It also happens when an
+        item is removed, when a job is cancelled or exceeds a time limit, and when the cluster ends a grant. The event
+        is not set when the holder itself ends the claim or grant.
         """
         return self._watch.lost
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
+        """Seconds from now for which this claim or grant is certain to last, even if no renewal succeeds.
+
+        It can still be taken away earlier, as `lost` describes. The value is 0 once it is lost.
+        """
         return self._watch.valid_for
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost."""
+        """Make writes conditional on this claim or grant.
+
+        Args:
+            kv: The client, or the result of another `guard`, through which to write. None means this object's client.
+
+        Returns:
+            An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
+            claim or grant has ended.
+
+        Raises:
+            NotHeld: The caller is a forked child of the holder.
+        """
         self._lease.check_process()
         guarded = self._lease.kv if kv is None else kv
         for key, token in self._keys.items():
@@ -126,15 +148,17 @@ class AsyncHold:
         return cast("AsyncGuarded", guarded)
 
     def _close(self) -> None:
-        """It was given up in an orderly way."""
+        """Mark the hold as released by its holder, and stop watching it."""
         self._is_open = False
         self._watch.end()
 
     async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
-        """Close it, and repeat the request that ends it while its lease is valid. `what` and `waits`: see `release`.
+        """Close the hold, and repeat the request that ends it for as long as its lease is valid.
 
-        `attempt` gets whether an earlier one may have happened, and raises LockLost if the hold was gone before.
-        Raises that, or the last error. Then it is still open, unless the repetitions go on in the background.
+        `what` and `waits` are passed to `release`. `attempt` is told whether an earlier attempt may have taken effect,
+        and raises LockLost if the hold was already gone. This method raises that LockLost, or the error of the last
+        attempt. After another error than LockLost the hold is open again, unless the attempts continue in the
+        background.
         """
         self._lease.check_owner()
         self._close()
@@ -155,7 +179,8 @@ class AsyncHold:
             await release(self._lease.kv, self._lease, what, repeated, waits=waits)
         except RaftKVError as error:
             is_expired = self._lease.valid_for <= 0
-            self._is_late |= was_held and certain.valid_for <= 0  # also one request can outlast the lease
+            self._is_late |= was_held and certain.valid_for <= 0  # even a single request can outlast the lease
+            # This counts as a loss only if the hold had ended by itself, and not just because the release was late.
             if not self._is_late and (is_expired or isinstance(error, LockLost)):
                 self._watch.lose()
                 if is_temporary(error):
@@ -164,17 +189,20 @@ class AsyncHold:
             raise
 
     def _on_block_failed(self, failure: RaftKVError, error: BaseException | None) -> None:
-        """`_give_up` has failed at the end of a block, which `error` has ended. Raises `failure` if that is news."""
+        """Handle a `failure` of `_give_up` at the end of a block. `error` is the block's own exception, if any.
+
+        The failure is raised unless the block has failed by itself, or the release was merely late.
+        """
         if error is not None and not is_success(error):
             return  # the program has to see its own exception
         if not self._is_late:
             raise failure
-        # The work was done while it was held, so the block has not failed.
+        # The hold was valid for all of the work, so the block has not failed.
         warn("the end of %s did not reach the cluster in time: %s: %s", _shown(self), failure.code, failure.message)
 
 
 class AsyncWorkQueue(Remade):
-    """The base of queues and jobs."""
+    """The base class of the queues of items and of jobs."""
 
     _choice: EntryChoice
 
@@ -185,7 +213,13 @@ class AsyncWorkQueue(Remade):
         self._shared_lease = SharedLease(kv, ttl, lease)
 
     async def close(self) -> None:
-        """Revoke the lease of the claims. Unfinished items and jobs can be claimed again."""
+        """Revoke the lease of this object's claims, so that other workers can claim its unfinished work.
+
+        A lease that was passed as `lease=` is not revoked, and its claims stay. The object can be used again.
+
+        Raises:
+            InvalidRequest: The asyncio client is used from another event loop than its own.
+        """
         await self._shared_lease.end()
 
     async def __aenter__(self) -> Self:
@@ -200,9 +234,10 @@ class AsyncWorkQueue(Remade):
         find: Callable[[IdleWorker], Awaitable[C]],
         withdraw: Callable[[C], Awaitable[None]],
     ) -> C:
-        """The claim that `find` waits for. When the worker's own lease ends meanwhile, it goes on with a new one.
+        """Return the claim that `find` waits for. If the worker's own lease ends meanwhile, continue with a new one.
 
-        `find` is called again after a temporary error. Whenever it raises, it has withdrawn what it may have claimed.
+        `find` is called again after a temporary error. Before it raises, it must withdraw whatever it may have claimed.
+        `withdraw` undoes a claim that cannot be returned because the caller was interrupted.
         """
         deadline, is_first = Deadline(timeout), True
         what = f"work from {printable(self._prefix[:-1])!r}"
@@ -212,7 +247,7 @@ class AsyncWorkQueue(Remade):
                 return await find(idle)
             except RaftKVError as error:
                 if is_temporary(error):
-                    self._choice.forget()  # the entry that it has tried may still be the next one
+                    self._choice.forget()  # the entry that was just tried may still be the next one
                 raise
 
         while True:
@@ -224,7 +259,7 @@ class AsyncWorkQueue(Remade):
             except (LockLost, LeaseNotFound) as error:
                 # The keys of this call end with the lease. Earlier claims have set their `lost`.
                 await self._shared_lease.end(lease)  # another thread may have a new one by now
-                self._choice.forget()  # the entry that it has tried may still be the next one
+                self._choice.forget()  # the entry that was just tried may still be the next one
                 if not lease.is_own:
                     raise
                 if deadline.has_passed and not is_first:  # the first lease may have ended before this call

@@ -1,12 +1,11 @@
-"""Which entry of a queue a worker claims next, for jobs and for items: the first one, unless workers compete.
+"""Chooses the job or item that a worker claims next: the first one in the queue, unless workers compete.
 
-A worker reads the beginning of the queue, and claims one entry after the other from what it has read. When another
-worker was faster, it chooses at random from then on, among the first `spread` entries of one priority: among four times
-as many after each lost race, and among a little fewer after each claim. So a few workers claim nearly in order, and one
-alone does so strictly.
+A worker reads the head of the queue, and claims one entry after another from that read. After it has lost a race, it
+chooses at random among the first `spread` entries of the highest priority. `spread` grows fourfold with each lost race,
+and shrinks a little with each claim. So a few workers claim nearly in order, and a single worker strictly so.
 
-What was read holds until the next entry is queued, which may come before all others. Each client that queues an entry
-writes the wake-up key (idle_workers.py), and a worker claims on the condition that this key is unchanged.
+A read is valid until another entry is queued, which might belong before all others. Every client that queues an entry
+writes the wake-up key (idle_workers.py), so a worker claims on the condition that this key is unchanged.
 """
 
 import os
@@ -27,11 +26,11 @@ SPREAD_GROWTH: Final = 4
 SPREAD_MAX: Final = 100_000
 UPKEEP_S_PER_SPREAD: Final = 0.01
 PRIORITY_BYTES: Final = len("q/0000000000/")
-"""The names of entries begin with their table and their priority."""
+"""The length of the table and the priority with which the name of each entry begins."""
 
 
 def checked_priority(priority: int) -> int:
-    """Raises InvalidRequest."""
+    """Return the priority as an int. Raises InvalidRequest if it is out of range."""
     priority = as_integer(priority, "priority")
     if not -PRIORITY_MAX <= priority <= PRIORITY_MAX:
         raise InvalidRequest(f"the priority must be between -{PRIORITY_MAX} and {PRIORITY_MAX}")
@@ -39,7 +38,7 @@ def checked_priority(priority: int) -> int:
 
 
 class EntryChoice(local):
-    """The choices of one worker. Each thread that shares this object is a worker, and has attributes of its own."""
+    """The entries that one worker will try next. It is thread-local, so each thread is a separate worker."""
 
     def __init__(self, prefix: bytes) -> None:
         self._wake_up_key = prefix + WAKE_UP_KEY
@@ -60,9 +59,10 @@ class EntryChoice(local):
         return ModRevision(self._wake_up_key) < self._revision + 1
 
     def on_read(self, entries: Sequence[KeyValue], revision: Revision, *, is_quiet: bool) -> None:
-        """These entries wait at this revision.
+        """Remember the entries that were waiting at `revision`.
 
-        `is_quiet`: nothing was queued since the last time. Otherwise it is not worth it to prepare for a further claim.
+        `is_quiet` says that nothing was queued since the previous read. If something was, this read will probably be
+        outdated soon, too, so it serves only one claim.
         """
         if self.spread > 1:
             first = entries[0].key[: self._priority_ends] if entries else b""
@@ -73,11 +73,11 @@ class EntryChoice(local):
 
     @property
     def is_outdated(self) -> bool:
-        """The queue has to be read again."""
+        """Whether the queue has to be read again before the next claim."""
         return self._read_again.has_passed
 
     def take(self, count: int = 1) -> Sequence[KeyValue]:
-        """The entries to claim next."""
+        """Remove and return the entries to claim next."""
         taken, self._entries = self._entries[:count], self._entries[count:]
         return taken
 
@@ -89,7 +89,7 @@ class EntryChoice(local):
         self._read_again = Deadline(0)
 
     def on_lost(self) -> None:
-        """Another worker was faster. So others probably claim what was read, too."""
+        """Record a lost race. The other entries of the read are probably taken too, so read again and spread out."""
         self.forget()
         self.spread = min(max(SPREAD_GROWTH * self.spread, SPREAD_MIN), SPREAD_MAX)
 

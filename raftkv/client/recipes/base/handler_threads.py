@@ -1,7 +1,7 @@
-"""Finds the threads in which a handler of asyncio still runs after it was cancelled, or has given up a wait.
+"""Finds the threads that an asyncio handler has started and that still run after it stopped waiting for them.
 
-A cancellation ends the wait for `asyncio.to_thread`, but not the thread, and asyncio keeps no link to it. The thread
-runs in a copy of the handler's context, which the pool's frame on its stack shows.
+A cancellation ends the wait for `asyncio.to_thread`, but not the thread, and asyncio keeps no link to the thread. The
+thread runs in a copy of the handler's context, which can be found in the executor's frame on the thread's stack.
 """
 
 import sys
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 handler_mark: ContextVar[object] = ContextVar("handler_mark")
-"""Tells one call of a handler from all others."""
+"""A unique object for each call of a handler. The threads that the call starts inherit it with the context."""
 
 
 def running_threads(mark: object) -> "list[Future[object]]":
@@ -38,7 +38,7 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 async def wait_for_threads(futures: "list[Future[object]]") -> None:
-    """Wait for the end of those of `running_threads`, also if the caller is cancelled meanwhile."""
+    """Wait for the futures from `running_threads`, even if the caller is cancelled meanwhile."""
     import asyncio
 
     if futures:
@@ -46,7 +46,7 @@ async def wait_for_threads(futures: "list[Future[object]]") -> None:
 
 
 async def wait_to_end(tasks: "Collection[asyncio.Future[Any]]") -> None:
-    """Wait for the end of tasks, and only then pass a cancellation on, as a task group does."""
+    """Wait until all tasks are done. A cancellation of the caller is raised only then, as in a task group."""
     import asyncio
 
     cancelled = None

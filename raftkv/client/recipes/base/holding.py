@@ -1,7 +1,7 @@
-"""What a task or thread holds through a recipe: a key on a lease, from its acquisition to its release.
+"""The base of recipes in which a task or thread (the owner) holds a key on a lease, from acquisition to release.
 
-Locks, semaphores, elections, double barriers and groups differ only in how they join their queue of keys
-(key_queue.py). `AsyncParticipant._take` does the rest.
+Locks, semaphores, elections, double barriers and groups differ only in how an owner writes its key and waits for its
+turn (key_queue.py). `AsyncParticipant._take` does the rest.
 
 `blocking/holding.py` forwards to this file.
 """
@@ -63,14 +63,15 @@ T = TypeVar("T")
 async def enter_lease(
     kv: ClientOperations, ttl: float, given: Any, what: str, timeout: float | None = None, *, reuses: bool = False
 ) -> LeaseHandle:
-    """Returns the caller's lease `given`, or a new one of the recipe's own.
+    """Return a handle for the caller's lease `given`, or for a new lease of the recipe's own if that is None.
 
-    `reuses`: it may be that of an earlier holder, and serve a later one (kept_lease.py). So its only key needs a name
-    that was never used, for which nobody waits any more, and no write with the lease may be under way at its end.
+    With `reuses`, the lease may come from an earlier holder and serve a later one (kept_lease.py). Its only key then
+    needs a name that was never used, so that nobody still waits for it. And no write with the lease may be in flight
+    when the holder ends it.
 
-    `timeout` limits the wait for other owners. The grant itself has at least the client's default timeout, so that a
-    slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked child if
-    `given` belongs to the parent process.
+    `timeout` is the caller's limit for waiting on other owners. The grant gets at least the client's default timeout,
+    so that a slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked
+    child if `given` belongs to the parent process.
     """
     if given is not None:
         if not hasattr(given, "lost"):
@@ -100,14 +101,14 @@ async def acquire_on_lease(
     reuses: bool = False,
     revokes_lost: bool = True,
 ) -> T:
-    """Return what `acquire` returns for a lease from `enter_lease`. If an own lease is lost, go on with a new one.
+    """Call `acquire` with a lease from `enter_lease`, and return its result. Replace an own lease if it is lost.
 
-    Whenever `acquire` raises, it has given up its lease and keys. `revokes_lost`: a lost lease is revoked before the
-    next one is used. The cluster may still have its keys, and the caller would wait for itself.
+    Before `acquire` raises, it must give up its lease and its keys. With `revokes_lost`, a lost lease is revoked before
+    the next one is used. The cluster may still have the old keys, and the caller would then wait behind itself.
     """
     is_first = True
     while True:
-        # Until the cluster has answered once, the grant is not repeated. So it gets all the time that is left.
+        # A failed grant is not repeated if the cluster has never answered, so that grant gets all the remaining time.
         timeout = None if deadline.timeout_s is None or kv._was_reached else deadline.remaining_s
         try:
             lease = await enter_lease(kv, ttl, given, what, timeout, reuses=reuses)
@@ -117,11 +118,12 @@ async def acquire_on_lease(
         try:
             return await acquire(lease)
         except (LockLost, LeaseNotFound) as error:
-            # The first lease may be the idle one of an earlier holder, which has ended before this call.
+            # The first lease may be a reused one that had ended before this call. That deserves a second try, even
+            # after the deadline.
             is_late = deadline.has_passed and not (is_first and isinstance(error, LeaseNotFound))
             if not lease.is_own:
                 raise
-            if is_late:  # the caller has held nothing, so it has lost nothing
+            if is_late:  # the caller never held anything, so the error is NotAcquired and not LockLost
                 await check_reachable(kv, partial(kv.lease_ttl, lease.id))
                 raise NotAcquired(f"{what} was not acquired in time: the lease of the waiter has ended") from error
             if revokes_lost and isinstance(error, LockLost):
@@ -130,7 +132,7 @@ async def acquire_on_lease(
 
 
 async def revoke(lease: LeaseHandle) -> None:
-    """Revoke a lease of a recipe's own, unless it has ended. Raises only temporary errors."""
+    """Revoke a recipe's own lease. Only temporary errors are raised, so a lease that has already ended is no error."""
     try:
         await lease.kv.lease_revoke(lease.id)
     except RaftKVError as error:
@@ -139,43 +141,43 @@ async def revoke(lease: LeaseHandle) -> None:
 
 
 class Place:
-    """What one owner has of a recipe: a key on a lease."""
+    """One owner's place in a recipe: its key and the lease of that key, both while it waits and while it holds."""
 
     def __init__(self, lease: LeaseHandle) -> None:
         self.lease = lease
         self.key = b""
-        """Set before it is written. Empty: there is none."""
+        """The owner's key, or b"" if it has none. It is set before the key is written."""
         self.token: Revision = 0
-        """The create revision of the key. 0 while it is unknown whether it was written."""
+        """The create revision of the key, or 0 while it is unknown whether the key was written."""
         self.depth = 1
-        """How often the owner has acquired it."""
+        """How often the owner has acquired a re-entrant lock without releasing it."""
         self.is_in_doubt = False
-        """Whether a write may still be under way. Then the lease serves no later holder."""
+        """Whether a write may still be in flight. If so, the lease must not be reused for a later holder."""
         self.acquired_at = 0.0
         self.is_left = False
         self.watches: dict[int, ClaimWatch] = {}
-        """One at most, from the first use of `watch` on. setdefault is atomic between threads."""
+        """The result of `watch`, once that was used. This is a dict because setdefault is atomic between threads."""
 
     @property
     def watch(self) -> ClaimWatch:
-        """What tells the owner of a loss."""
+        """The watch that detects the loss of this place. It is created at the first use."""
         if not self.watches:
             made = ClaimWatch(self.lease, {self.key: self.token}, self.acquired_at)
             self.watches.setdefault(0, made).is_over |= self.is_left
         return self.watches[0]
 
     def check(self) -> None:
-        """Raise LockLost if it is lost, or may be."""
+        """Raise LockLost if the place is lost, or its lease may have expired."""
         self.lease.check()
         if self.watch.valid_for <= 0:
             raise LockLost(f"{self.lease.what}: its key was deleted or overwritten")
 
     async def leave(self, *, repeats_until: float = 0.0) -> bool:
-        """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
+        """Delete the key. Returns whether it was already gone, because somebody had deleted it or revoked its lease.
 
-        This costs no request: the answer to the one that deletes the key says it. During an outage it is repeated in
-        the background. With `repeats_until`, the time at which an own lease expires, the caller waits for that instead.
-        A forked child leaves the key to its parent.
+        The answer to the delete shows that, so it costs no extra request. During an outage, the delete is repeated in
+        the background. If `repeats_until` is given, which is the time at which an own lease expires, the caller waits
+        for the repetitions instead. A forked child leaves the key to its parent.
         """
         lease, what = self.lease, f"release {self.lease.what}"
         waits = repeats_until > 0
@@ -187,15 +189,17 @@ class Place:
             async def delete() -> bool:
                 nonlocal attempts
                 attempts += 1
-                return not await self._delete() and attempts == 1  # otherwise an earlier attempt may have deleted it
+                # After a retry, a missing key proves no loss, because an earlier attempt may have deleted it.
+                return not await self._delete() and attempts == 1
 
-            with suppress(RaftKVError):  # it ends with its lease
+            with suppress(RaftKVError):  # at the latest, the key is deleted when its lease ends
                 return bool(self.key) and await release(lease.kv, lease, what, delete, waits=waits) and self.token > 0
             return False
 
         keys = await lease.end(self.key, 0 if self.is_in_doubt else self.token)
         with suppress(RaftKVError):
-            # The client goes on revoking the lease in the background. But a program may end after its block.
+            # The client keeps trying to revoke the lease in the background. Wait for that here, because the program may
+            # exit right after its block.
             if keys is None and (left_s := repeats_until - monotonic()) > 0:
                 await while_valid(lease.kv, Expiring(left_s), what, partial(revoke, lease))
             elif keys == 0 and self.token:
@@ -203,16 +207,16 @@ class Place:
         return keys == 0
 
     async def _delete(self) -> bool:
-        """Returns whether the key was still there."""
+        """Delete the key if it is still this owner's. Returns whether it was."""
         # Another owner may have a key of the same name.
         key = self.key
         ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == self.lease.id
         return (await self.lease.kv.txn().if_(ours).then(Delete(key)).commit()).succeeded
 
     async def leave_lost(self) -> None:
-        """As `leave`, after the owner has lost it. Raises temporary errors.
+        """Clean up a place that the owner has lost, before it acquires again. Raises temporary errors.
 
-        The cluster may still have the key: then the owner would wait for itself.
+        The cluster may still have the old key, and the owner would then wait behind itself.
         """
         await self.leave()
         if self.lease.is_own:
@@ -220,10 +224,10 @@ class Place:
 
 
 def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
-    """Raise the error of a failed acquisition, which has surely not happened.
+    """Raise the error of a failed acquisition, in a form that says that nothing was acquired.
 
-    If the outcome of a request is unknown, that is Unreachable: a key that was written after all is deleted with its
-    lease.
+    An unknown outcome becomes Unreachable, or stays ClientClosed. That is true for the caller, because a key that was
+    written after all is deleted with its lease.
     """
     if not error.may_have_happened:
         raise error
@@ -232,14 +236,14 @@ def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
 
 
 class Holdings:
-    """What each task or thread holds through one recipe object, which they can share like a threading.Lock.
+    """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
 
-    A task or thread does not hold what it has not acquired. There is one exception: a caller that has never tried to
-    acquire anything through the object can inspect and release what the only owner holds. Examples are a thread that
-    waits for `lost`, and the end of a test fixture. A caller that has tried cannot do so, because it would write and
-    release under the token of another owner.
+    A task or thread holds only what it has acquired itself, with one exception: a caller that has never tried to
+    acquire through the object can inspect and release the place of the only owner. Examples are a thread that waits for
+    `lost`, and the teardown of a test fixture. A caller that has tried cannot do so, because it would write and release
+    under the token of another owner.
 
-    `caller_id` returns the owner that calls it.
+    `caller_id` returns the identity of the calling task or thread.
     """
 
     def __init__(self, caller_id: Callable[[], object]) -> None:
@@ -248,24 +252,24 @@ class Holdings:
         self._blocks: dict[object, int] = {}
         """How many `with` blocks each owner is in."""
         self._owners: WeakSet[object] = WeakSet()
-        """Those that have tried to acquire something."""
+        """The tasks or threads that have tried to acquire something."""
 
     def enter(self) -> object:
-        """The caller wants to acquire something. Returns it, as an owner."""
+        """Record that the caller tries to acquire something, and return its identity as an owner."""
         caller = self.caller_id()
         if caller is not None:
             self._owners.add(caller)
         return caller
 
     def of(self, owner: object) -> Place | None:
-        """What this owner holds in this process."""
+        """The place that this owner holds in this process, or None."""
         held = self._held.get(owner)
         return None if held is None or held.lease.is_inherited else held
 
     def take_lost(self, owner: object) -> Place | None:
-        """Forget what this owner has lost, so that it can acquire again.
+        """Remove and return the owner's place if it is lost, so that the owner can acquire again.
 
-        Within a `with` block it stays, because the end of the block reports the loss.
+        Inside a `with` block the place is kept, because the end of the block has to report the loss.
         """
         held = self.of(owner)
         if held is None or owner in self._blocks or not held.watch.is_lost:
@@ -273,9 +277,9 @@ class Holdings:
         return self._held.pop(owner, None)
 
     def find(self) -> tuple[object, Place] | None:
-        """The caller and what it holds.
+        """Return the caller and its place, or None if it holds nothing.
 
-        If it has never tried to acquire anything: the only owner, and what that holds.
+        A caller that has never tried to acquire anything gets the only owner and its place, if there is exactly one.
         """
         caller = self.caller_id()
         held = self._held.get(caller)
@@ -287,30 +291,30 @@ class Holdings:
 
     @property
     def who(self) -> str:
-        """Who does not hold it, for an error."""
+        """The end of the error message "... is not held by"."""
         return "this thread or task, but by another one" if self._held else "this object"
 
     def add(self, owner: object, held: Place) -> None:
-        """The owner holds it from now on."""
+        """Record the owner's place, and forget the places that were inherited from a parent process."""
         for other, inherited in list(self._held.items()):
             if inherited.lease.is_inherited:
                 self._held.pop(other, None)
         self._held[owner] = held
 
     def remove(self, owner: object) -> None:
-        """The owner holds nothing any more."""
+        """Forget the owner's place."""
         self._held.pop(owner, None)
 
     def enter_block(self) -> None:
-        """The caller's `with` block begins."""
+        """Record that a `with` block of the caller begins."""
         caller = self.caller_id()
         self._blocks[caller] = self._blocks.get(caller, 0) + 1
 
     def exit_block(self) -> tuple[object, Place] | None:
-        """A `with` block ends. Returns the owner and its place, or None if the block has released it already.
+        """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
 
-        Web frameworks and test fixtures can end it in another thread or task than it has begun in. The block is then
-        attributed to an owner that has lost its place, or else to the first owner.
+        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The block
+        is then attributed to an owner that has lost its place, or else to the first owner.
         """
         owner = self.caller_id()
         if owner not in self._blocks:
@@ -322,18 +326,19 @@ class Holdings:
         return None if held is None else (owner, held)
 
     def _is_kept(self, owner: object) -> int:
+        """The sort key for `exit_block`: 0 if the owner has lost its place, 1 if it holds it, 2 if it has none."""
         held = self._held.get(owner)
         return 2 if held is None else not held.watch.is_lost
 
 
 class Thread:
-    """The calling thread, as an owner. Unlike its number, no later thread has the same."""
+    """The identity of a thread as an owner. Unlike a thread id, it is never reused for a later thread."""
 
     _own = threading.local()
 
     @classmethod
     def current(cls) -> "Thread":
-        """That of the caller."""
+        """The identity of the calling thread."""
         own: Thread | None = getattr(cls._own, "thread", None)
         if own is None:
             own = cls._own.thread = cls()
@@ -350,7 +355,10 @@ def _current_task() -> object:
 
 
 class AsyncParticipant(Remade):
-    """A recipe in which each task or thread has a key on a lease. The base of double barriers and groups, too."""
+    """The base class of the recipes in which each task or thread has a key on a lease.
+
+    Double barriers and groups derive from it directly.
+    """
 
     _reuses_lease = False
     """See `enter_lease`."""
@@ -361,7 +369,7 @@ class AsyncParticipant(Remade):
     def __init__(
         self, kv: ClientOperations, name: Bytes, what: str, ttl: float, timeout: float | None, lease: Any
     ) -> None:
-        """`what` an owner holds, for messages: the name follows it."""
+        """`what` describes the thing that an owner holds, such as "lock". Messages put the name after it."""
         check_seconds(ttl, "ttl")
         check_number(timeout)
         self._kv = kv
@@ -375,29 +383,37 @@ class AsyncParticipant(Remade):
 
     @property
     def lost(self) -> "asyncio.Event":
-        """An event, set when its key was deleted or overwritten, or its lease has ended or may have expired.
+        """An event that is set when the caller loses what it holds through this object.
 
-        A release does not set it. Raises NotHeld.
+        That happens when its key is deleted or overwritten, or when its lease has ended or may have expired. A release
+        by the holder does not set the event.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         return self._held()[1].watch.lost
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, even if no renewal succeeds, unless it is taken away.
+        """Seconds from now for which the hold is certain to last, even if no renewal succeeds.
 
-        0 once it is lost. Raises NotHeld.
+        Another client can still end it earlier by deleting its key or revoking its lease. The value is 0 once the hold
+        is lost.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         return self._held()[1].watch.valid_for
 
     def _held(self) -> tuple[object, Place]:
-        """The owner, and what it holds."""
+        """Return the owner and its place. Raises NotHeld if there is none."""
         found = self._holdings.find()
         if found is None:
             raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
         return found
 
     def _owned(self) -> Place:
-        """What is held. Raises NotHeld also in a forked child."""
+        """Return the caller's place. Raises NotHeld if there is none, and also in a forked child."""
         place = self._held()[1]
         place.lease.check_process()
         return place
@@ -407,8 +423,9 @@ class AsyncParticipant(Remade):
     ) -> Revision:
         """Acquire a place, and return its token. Whenever this raises, it has left the place.
 
-        `join` writes the key of a new place, and waits until the owner holds it. After an outage it is called again
-        with the same place, whose key may have been written. So an owner keeps its position while its lease lasts.
+        `join` writes the key of a new place, and waits until the owner holds it. After an outage, `join` is called
+        again with the same place, whose key may have been written. So an owner keeps its position while its lease
+        lasts.
         """
         kv, what = self._kv, self._what
         deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
@@ -421,12 +438,13 @@ class AsyncParticipant(Remade):
                         await join(place, deadline)
                         break
                     except BaseException as error:
+                        # Any failure other than a plain timeout may have left a write in flight.
                         place.is_in_doubt |= not isinstance(error, NotAcquired)
                         if not isinstance(error, RaftKVError):
                             raise
                         await wait_out(kv, deadline, what, error)
                     lease.check()
-                self._check_not_held(owner)  # two calls at once
+                self._check_not_held(owner)  # a concurrent call for the same owner may have acquired meanwhile
             except BaseException:
                 await self._withdraw(place)
                 raise
@@ -451,7 +469,7 @@ class AsyncParticipant(Remade):
             fail_acquisition(error, what)
         place.acquired_at = monotonic()
         if not is_blocking(kv):
-            place.watch  # noqa: B018 (it begins by itself when the hold is not short)
+            place.watch  # noqa: B018 (creating the watch starts its timer)
         self._holdings.add(owner, place)
         return place.token
 
@@ -466,7 +484,7 @@ class AsyncParticipant(Remade):
             )
 
     async def _leave(self, owner: object, place: Place, *, waits: bool = True) -> bool:
-        """Give up a place. Returns whether it was lost before. `waits`: for an outage to end."""
+        """Give up a place, and return whether it had been lost before. With `waits`, wait for an outage to end."""
         place.lease.check_owner()
         lease, valid_s = place.lease, place.lease.valid_for
         was_lost = valid_s <= 0 or (not lease.is_own and lease.lost.is_set())
@@ -476,7 +494,8 @@ class AsyncParticipant(Remade):
             was_lost |= place.watch.is_lost
         self._holdings.remove(owner)
         valid_until = monotonic() + valid_s
-        # An answer that comes after that time does not show that it was lost before the release.
+        # A missing key proves a loss only if the answer arrives while the lease is still valid. Later, the lease may
+        # have expired during the release.
         if await place.leave(repeats_until=valid_until if waits else 0.0) and monotonic() < valid_until:
             was_lost = True
         if was_lost:
@@ -484,7 +503,7 @@ class AsyncParticipant(Remade):
         return was_lost
 
     async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
-        """What the end of a `with` block does."""
+        """Give up a place, as the end of a `with` block does. Raises LockLost if it had been lost before."""
         if await self._leave(owner, place, waits=waits):
             raise LockLost(f"{self._what} was lost before it was released")
 
@@ -500,45 +519,73 @@ class AsyncParticipant(Remade):
 
 
 class AsyncHeld(AsyncParticipant):
-    """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
+    """The base class of locks, semaphores and elections, whose holders have a fencing token."""
 
     _reuses_lease = True
     _holders_table = b""
-    """Where below the name the keys of the holders are."""
+    """The part of the holders' keys that follows `NAME/`."""
 
     @property
     def held(self) -> bool:
-        """Whether this object has acquired it and not yet released it. It may have been lost since: see `lost`.
+        """Whether the caller has acquired the lock, share or leadership through this object, and not released it.
 
-        False in forked children.
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
         """
         found = self._holdings.find()
         return found is not None and not found[1].lease.is_inherited
 
     @property
     def token(self) -> Revision:
-        """The fencing token. It is larger than those of all earlier holders. Raises NotHeld."""
+        """The fencing token of this hold, which is larger than the tokens of all earlier holders.
+
+        Pass it to other systems, so that they can refuse the requests of an earlier holder.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
         return self._owned().token
 
     @property
     def key(self) -> bytes:
-        """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
+        """The key that represents this hold in the cluster. Deleting the key ends the hold.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
         return self._owned().key
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
+        """Make writes conditional on this hold.
 
-        Raises NotHeld.
+        Args:
+            kv: The client, or the result of another `guard`, through which to write. None means this object's client.
+
+        Returns:
+            An object with the client's methods for writing. They raise FencingTokenStale, and change nothing, once the
+            hold is lost or released.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
         """
         place = self._owned()
         client: ClientOperations = self._kv if kv is None else kv
         return client.guarded(place.key, place.token)
 
     async def break_hold(self, token: Revision) -> bool:
-        """End the hold with this fencing token, whichever client has it. Returns False if there is none (any more).
+        """End the hold that has this fencing token, whichever client has it.
 
-        Its holder's `lost` is set, its guarded writes are refused, and the next waiter goes on at once. A later hold
-        has another token, so a late call ends nothing else. A waiter with this token joins the queue again at its end.
+        The holder's `lost` is set, its guarded writes are refused, and the next waiter proceeds at once. A later hold
+        has another token, so a call that comes too late ends nothing else. If the token is that of a waiter for a lock
+        or an election, the waiter joins the queue again at the back.
+
+        Args:
+            token: The fencing token of the hold.
+
+        Returns:
+            True if the hold was ended, and False if no hold has this token.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         token = as_integer(token, "the token")
         if token < 1:
@@ -547,7 +594,7 @@ class AsyncHeld(AsyncParticipant):
         (found,) = await read(self._kv, newest_entries(entries, 1, before=token + 1))
         for entry in found.kvs:
             if entry.create_revision == token and is_entry(entry, entries):
-                # By the second comparison, members tell a break from a release (wire/lock_break.py).
+                # The comparison of the lease is how members tell a break from a release (wire/lock_break.py).
                 held = CreateRevision(entry.key) == token, LeaseOf(entry.key) != 0
                 delete = self._kv.txn().if_(*held).then(Delete(entry.key))
                 return (await delete.commit()).succeeded
@@ -555,7 +602,7 @@ class AsyncHeld(AsyncParticipant):
 
 
 class AsyncAcquirable(AsyncHeld):
-    """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
+    """The base class of locks and semaphores, which are used like a threading.Lock."""
 
     @overload
     def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> Coroutine[Any, Any, bool]: ...
@@ -565,26 +612,42 @@ class AsyncAcquirable(AsyncHeld):
 
     @own_timeout
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]:
-        """Wait for the lock or the share, for `timeout` seconds at most (None: no limit; 0: only if it is free).
+        """Acquire the lock, or a share of the semaphore, and wait for it if necessary.
 
-        Without `timeout` it waits as long as `with` does: for the object's own `timeout`. Returns the fencing token.
-        Raises NotAcquired when the time is over. Raises InvalidRequest when this thread or task already holds it
-        through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
-        Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
-        lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
-        Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
-        until the timeout, it raises the error of that, such as Unreachable, and not NotAcquired.
+        Whenever the call raises, the caller has left the queue. A lock or share that was lost can be acquired again. If
+        the object's own lease is lost during the wait, the caller joins the queue again at the back.
 
-        With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
+        Once the client has reached the cluster, the wait continues while the cluster is unavailable or full. If that
+        lasts until the timeout, the call raises the error of the outage, such as Unreachable, instead of NotAcquired.
+
+        Args:
+            timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
+                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies.
+            blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
+
+        Returns:
+            The fencing token. With `blocking=False`, whether the lock or share was acquired.
+
+        Raises:
+            NotAcquired: The lock or share was not free in time.
+            InvalidRequest: This thread or task already holds it through this object, and it is not a re-entrant lock.
+                Or the semaphore exists with another capacity.
+            LockLost: The lease that was passed as `lease=` was lost.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        # Its owner is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
+        # The owner is the task that makes this call, even if asyncio.wait_for runs the coroutine in another task.
         owner = self._holdings.enter()
         return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
 
     async def release(self) -> None:
-        """Release it. During an outage this is repeated until it succeeds or the lease has expired.
+        """Release the lock, or the share of the semaphore.
 
-        Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
+        During an outage, the request is repeated until it succeeds or the lease has expired. A re-entrant lock becomes
+        free when it has been released as often as it was acquired.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+            LockLost: The lock or share had been lost before, so others may have held it meanwhile.
         """
         await self._release(*self._held())
 
@@ -600,7 +663,7 @@ class AsyncAcquirable(AsyncHeld):
         raise NotImplementedError
 
     async def _try(self, owner: object, timeout: float | None) -> bool:
-        """Whether it could be acquired without waiting."""
+        """Try to acquire without waiting, and return whether that succeeded."""
         if timeout is not None:
             raise InvalidRequest("blocking=False does not wait: leave timeout out")
         try:

@@ -1,13 +1,13 @@
-"""Workers that wait for work: a new job wakes few of them, not all.
+"""How idle workers wait for work, so that a new job wakes only a few of them.
 
-| key | is |
+| key | meaning |
 |---|---|
-| `NAME/idle/...` | an idle worker, on its lease. The worker waits until somebody writes this key |
-| `NAME/lookout` | the coordinator, one of the idle workers. It waits for a change of the wake-up key instead |
+| `NAME/idle/...` | an idle worker, on its lease. The worker waits until another client writes "woken" to this key |
+| `NAME/lookout` | the coordinator, which is one of the idle workers. It waits for a change of the wake-up key instead |
 | `NAME/bell` | the wake-up key, which every client writes when it adds work |
 
-The coordinator wakes as many other workers as there is work for, and works itself only if nobody else is idle.
-An idle worker also polls for work every IDLE_S seconds, so nothing stays undone if the coordinator fails.
+The coordinator wakes as many other workers as there is work for, and takes work itself only if nobody else is idle.
+Each idle worker also polls for work every IDLE_S seconds, so no work is left undone if the coordinator fails.
 """
 
 import re
@@ -29,7 +29,7 @@ IDLE_S: Final = 10.0
 UPKEEP_S: Final = 2.0
 """How often the coordinator polls while the queue needs upkeep, for example while other workers have claims."""
 FEW: Final = 8
-"""So few idle workers all watch the coordinator's key, and replace it at once."""
+"""Up to this many idle workers all watch the coordinator's key, so that they replace a failed one at once."""
 WOKEN_MAX: Final = 64
 WAKE_UP_KEY: Final = b"bell"
 COORDINATOR_KEY: Final = b"lookout"
@@ -42,13 +42,14 @@ _IDLE_NAME: Final = re.compile(rb"idle/\d{20}/[0-9a-f]{8}")
 def wake_workers(prefix: bytes) -> Put:
     """The operation that writes the wake-up key, and so tells the workers of new work.
 
-    It belongs to each transaction that queues a job: while that key is unchanged, workers do not read the queue again.
+    Every transaction that queues work must include it, because workers rely on their last read of the queue while that
+    key is unchanged.
     """
     return Put(prefix + WAKE_UP_KEY, MARK)
 
 
 class IdleWorker:
-    """One worker, during one call of `claim` and while it has one lease."""
+    """The waiting state of one worker, for one call of `claim` and one lease."""
 
     def __init__(self, lease: LeaseHandle, prefix: bytes, deadline: Deadline) -> None:
         self.lease = lease
@@ -59,11 +60,11 @@ class IdleWorker:
         self._watched: list[bytes] = []
         self._entered: Revision = 0
         self._may_coordinate = False
-        """Whether it has tried to become the coordinator, and has no answer."""
+        """Whether the coordinator's key may be this worker's, because an attempt to write it had no answer."""
         self._was_late = False
-        """Whether work was added between its last read of the queue and its try to become idle."""
+        """Whether work was added between this worker's last read of the queue and its attempt to become idle."""
         self._has_entered = False
-        """Whether it became idle before its last read of the queue."""
+        """Whether this worker registered as idle before its last read of the queue."""
         self.is_coordinator = False
 
     @property
@@ -72,20 +73,18 @@ class IdleWorker:
         return bool(self._key)
 
     def presence(self, revision: Revision) -> list[Operation]:
-        """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until
-        `leave`.
-        """
+        """The operations that make `worker_counts` include this worker until `leave`, even while it is not idle."""
         if self._key:
             return []
         self._key = self._new_key(revision)
         return [Put(self._key, "woken", lease=self.lease.id)]
 
     async def wait(self, revision: Revision, *, needs_upkeep: bool, has_work_for_others: bool = False) -> Revision:
-        """Wait until there may be work that there was not at `revision`, or until the deadline passes.
+        """Wait until there may be work that did not exist at `revision`, or until the deadline passes.
 
-        Returns the revision at which the worker was woken, or 0 if it was not.
-        With `needs_upkeep`, the coordinator returns sooner, to poll the queue. With `has_work_for_others`, a worker
-        that becomes the coordinator returns at once, to wake them. Raises LockLost when the lease is lost.
+        Returns the revision at which the worker was woken, or 0 if it was not woken. With `needs_upkeep`, the
+        coordinator returns sooner, to poll the queue. With `has_work_for_others`, a worker that becomes the coordinator
+        returns at once, to wake other workers. Raises LockLost if the lease is lost.
         """
         was_coordinator = self.is_coordinator
         has_entered, self._has_entered = self._has_entered, False
@@ -102,7 +101,10 @@ class IdleWorker:
         return 0 if woken is None else max(woken.revision, revision)
 
     async def _enter(self, revision: Revision) -> bool:
-        """Become idle, or the coordinator if there is none. False if there may be work since `revision`."""
+        """Register as idle, and become the coordinator if there is none.
+
+        Returns False if the worker has to read the queue again first, mostly because work was added since `revision`.
+        """
         wake_up_key, coordinator_key = self._prefix + WAKE_UP_KEY, self._prefix + COORDINATOR_KEY
         self._key = self._key or self._new_key(revision)
         quiet = ModRevision(wake_up_key) < revision + 1
@@ -127,6 +129,7 @@ class IdleWorker:
             self._entered, self._watched = done.revision, [self._key]
             return False
         wake_up, found, idle = ranges_of(done)
+        # The queue is new. Create the wake-up key that the coordinator waits on, and then read the queue again.
         if not wake_up.kvs:
             await self._kv.put_if_absent(wake_up_key, MARK)
             return False
@@ -146,13 +149,14 @@ class IdleWorker:
         return self._prefix + b"idle/%020d/%s" % (revision, nonce().encode())
 
     async def wake_others(self, count: int, leases: Container[int] | None = None) -> int:
-        """Wake so many idle workers, or only those with one of these leases. Returns how many there were."""
+        """Wake up to `count` idle workers, and return how many were woken. `leases` limits this to their owners."""
         count = min(count, WOKEN_MAX)
         sleeping: list[KeyValue] = []
         start, limit = b"", count + WOKEN_MAX
         while len(sleeping) < count:
             (idle,) = await read(self._kv, page(self._prefix + b"idle/", start=start, limit=limit))
-            # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
+            # Waking a worker changes its key instead of deleting it, so that `worker_counts` still includes the worker.
+            # The key stays on the worker's lease.
             found = [kv for kv in idle.kvs if self._is_sleeping(kv) and (leases is None or kv.lease in leases)]
             sleeping += found[: count - len(sleeping)]
             if not idle.more:
@@ -163,7 +167,7 @@ class IdleWorker:
         return len(sleeping)
 
     def _is_sleeping(self, entry: KeyValue) -> bool:
-        """Whether a key below `idle/` is that of a worker that waits, and not one of another program."""
+        """Whether a key below `idle/` belongs to a worker that has not been woken, and not to another program."""
         return not entry.value and is_idle_worker(self._prefix, entry)
 
     async def leave(self) -> None:
@@ -181,10 +185,11 @@ class IdleWorker:
             coordinator_key = self._prefix + COORDINATOR_KEY
             own = self._kv.txn().if_(Value(coordinator_key) == key)
             await own.then(Delete(coordinator_key), Delete(key)).else_(Delete(key)).commit()
-            with suppress(NoSpace):  # the others poll meanwhile
+            with suppress(NoSpace):  # a full cluster refuses the write, but the other workers still poll
                 await self.wake_others(1)
 
-        # The lease is kept alive, so the keys would stay. A coordinator that does not wait would wake nobody.
+        # The keys would never expire, because the lease is renewed. A coordinator's key that is left behind would keep
+        # the others from being woken. So the delete is repeated in the background if it fails.
         with suppress(RaftKVError):
             await release(self._kv, self.lease, "stop waiting for work", attempt, waits=False)
 
@@ -194,11 +199,11 @@ def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
 
 
 def is_idle_worker(prefix: bytes, entry: KeyValue) -> bool:
-    """Whether a key is that of an idle worker or of the coordinator, and not one of another program."""
+    """Whether a key belongs to an idle worker or the coordinator, and not to another program."""
     name = entry.value if entry.key == prefix + COORDINATOR_KEY else entry.key
     return entry.lease != 0 and name.startswith(prefix) and _IDLE_NAME.fullmatch(name, len(prefix)) is not None
 
 
 def worker_counts(prefix: bytes) -> list[Operation]:
-    """Operations that count the workers: the sum of their counts is about how many there are."""
+    """Reads that count claims, idle workers and the coordinator. Their sum is roughly the number of workers."""
     return [Range(prefix=prefix + table, count_only=True) for table in (b"c/", b"idle/", COORDINATOR_KEY)]

@@ -1,14 +1,10 @@
-"""A queue of keys, as locks, semaphores and elections have it: which keys are its entries, and in which order.
+"""The queue of keys behind locks, semaphores and elections: which keys are its entries, and in which order.
 
-All these queues work as etcd's do: each waiter puts a key of its own under `NAME/`, and the create revisions of the
-keys are the order of the queue. Each key belongs to its owner's lease, so the entry of a failed owner is deleted by
-itself. Its name begins with the lease id in hex, as with etcd's own clients, so both wait in the same queue.
+As in etcd, each waiter puts a key under `NAME/`, and create revisions give the order. The key is on its owner's lease,
+so it is deleted when the owner fails. Its name begins with the lease id in hex, so etcd's clients share the queue.
 
-A plain put takes an entry off its lease, but keeps its create revision. So the guard of its owner would still hold, and
-nothing would ever delete it. A waiter deletes such an entry before it goes past it.
-
-Other keys can lie below `NAME/`, such as the jobs of a queue of that name. A reader that has met one asks the members
-to leave them out, so a lock costs what its own entries cost.
+A plain put takes an entry off its lease but keeps its create revision. The owner's guard would still hold, and nothing
+would ever delete the key. So a waiter deletes such an overwritten entry before it passes it.
 """
 
 from typing import AsyncIterator, Container, Final
@@ -31,9 +27,9 @@ _ENTRIES_MAX: Final = 1_000  # read at a time
 
 
 def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
-    """Reads the last `limit` keys of a queue, newest first: those created before a revision (0: all).
+    """The operation that reads the newest `limit` keys with a prefix that were created `before` a revision (0: any).
 
-    Members keep the order of long queues, so this costs the same for any length.
+    The newest key comes first. Members keep long queues sorted, so the cost does not depend on the length.
     """
     last = before - 1 if before else 0
     return Operation(
@@ -50,14 +46,14 @@ def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool =
 
 
 def newest_entries(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
-    """As `newest`, but only among the keys whose names can be those of entries."""
+    """Like `newest`, but limited to the range of names that entries can have."""
     operation = newest(prefix, limit, before=before, keys_only=keys_only)
     operation.command[2:4] = entry_range(prefix)
     return operation
 
 
 def oldest_entries(prefix: bytes, limit: int, *, since: Revision = 0, revision: Revision = 0) -> Operation:
-    """Reads the first `limit` keys that can be entries, oldest first: those created `since` a revision."""
+    """The operation that reads the oldest `limit` keys that can be entries and were created `since` a revision."""
     start, end = entry_range(prefix)
     return Operation(
         range_(start, end, limit=limit, revision=revision, sort_by="create", counted=False, min_create=since)
@@ -65,7 +61,11 @@ def oldest_entries(prefix: bytes, limit: int, *, since: Revision = 0, revision: 
 
 
 async def read_entries(kv: ClientOperations, entries: Operation, *others: Operation) -> list[RangeResult]:
-    """As `read`, and the answer to `entries` leaves out other keys where the cluster can do that."""
+    """Like `read`, but asks the members to leave keys that are not entries out of the answer to `entries`.
+
+    Other keys can be stored below `NAME/`, such as the jobs of a queue of that name. A reader switches to this function
+    once it has met one, so that the cost of a lock depends only on its own entries.
+    """
     kind, flags, *fields = entries.command
     try:
         return await read(kv, Operation([kind, flags | ENTRIES_ONLY, *fields]), *others)
@@ -82,10 +82,10 @@ async def entries_before(
     keys_only: bool = True,
     has_other_keys: bool = False,
 ) -> AsyncIterator[KeyValue]:
-    """The keys of a queue that were created before `key`, newest first. Most callers need only the first one.
+    """Yield the keys of a queue that were created before `key`, newest first. Most callers need only the first.
 
-    `has_other_keys`: the caller has met a key there that is not an entry.
-    Raises LockLost when `key`, created at revision `created`, does not exist any more.
+    `has_other_keys` says that the caller has already met a key there that is not an entry. Raises LockLost if `key`,
+    which was created at revision `created`, is no longer an entry.
     """
     before, limit = created, 1
     while True:
@@ -104,9 +104,9 @@ async def entries_before(
 async def oldest_entry(
     kv: ClientOperations, prefix: bytes, unless: Container[bytes] = (), revision: Revision = 0
 ) -> tuple[KeyValue | None, Revision]:
-    """The first entry of a queue, or None, and the revision of the read: `revision`, unless that is 0.
+    """Return the first entry of a queue at `revision` (0: now), or None, and the revision of the read.
 
-    Leaves out entries whose `mark_of` is in `unless`. Raises Compacted.
+    Entries whose `mark_of` is in `unless` are skipped. Raises Compacted.
     """
     after, limit, has_other_keys = 0, 1, False
     while True:
@@ -150,9 +150,10 @@ async def delete_overwritten(kv: ClientOperations, entry: KeyValue) -> bool:
 
 
 def mark_of(key: bytes) -> bytes:
-    """How an entry ends: it tells the queue of a lock from that of an election of the same name.
+    """The suffix of an entry's key, which says whether its owner is a writer, a reader or a candidate.
 
-    Clients of version 0.1, and those of etcd, mark only readers. Their other entries (b"") can belong to either,
-    so both wait for them. They themselves wait for everybody.
+    The mark separates a lock from an election of the same name. Clients of version 0.1 and of etcd mark only readers.
+    Their other entries have the mark b"" and can belong to either recipe, so both wait for them. Those clients
+    themselves wait for every entry.
     """
     return key[-2:] if key[-2:] in (WRITER, READER, CANDIDATE) else b""

@@ -21,7 +21,7 @@ def printable(name: Bytes) -> str:
 
 
 def process_name() -> str:
-    """HOST:PID, by which others find the owner of a lock or the like that has not named itself."""
+    """HOST:PID of this process, which is the default name of the owner of a lock or the like."""
     return f"{gethostname()}:{os.getpid()}"
 
 

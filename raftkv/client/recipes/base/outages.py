@@ -1,11 +1,11 @@
-"""The one rule for all that wait for something or hold it, when the cluster is away or full.
+"""How recipes behave while the cluster is unavailable or full. All recipes follow the same three rules.
 
-- A waiter goes on through any outage until its own timeout, once the cluster was reached: `through_outages`.
-- A holder repeats a report or a release for as long as its hold is valid: `while_valid`.
-- A caller that cannot wait for that, because it is interrupted or its timeout is over, leaves the repetitions to a task
-  or thread in the background: `release`.
+- Once the client has reached the cluster, a waiter retries until its own timeout: `through_outages`.
+- A holder retries a report or a release for as long as its hold is valid: `while_valid`.
+- A caller that cannot wait, because it was interrupted or its timeout is over, leaves the retries to a task or thread
+  in the background: `release`.
 
-Recipes apply the rule themselves, so the command line and the adapters need no loops of their own.
+Recipes apply these rules themselves, so the command line and the adapters need no retry loops.
 """
 
 from contextlib import suppress
@@ -25,7 +25,7 @@ from raftkv.errors import (
 )
 
 PAUSE_S: Final = 1.0
-"""Between two attempts. An attempt without an answer has already taken the client's timeout."""
+"""The pause between two attempts. An attempt without an answer has already taken the client's timeout."""
 
 _FULL: Final = (NoSpace, TooManyLeases, TooManySessions)
 _UNANSWERED: Final = (OutcomeUnknown, SessionExpired, SessionWindow)
@@ -41,7 +41,7 @@ class Valid(Protocol):
 
 
 class Expiring:
-    """What is valid for so many seconds from now, such as a lease that is not renewed any more."""
+    """A `Valid` that ends after a fixed number of seconds, like a lease that is no longer renewed."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = Deadline(seconds)
@@ -52,12 +52,12 @@ class Expiring:
 
 
 def is_temporary(error: RaftKVError) -> bool:
-    """Whether a request has failed only because the cluster is away or full, so that a later one can succeed."""
+    """Whether a request has failed only because the cluster is unavailable or full, so that a retry can succeed."""
     return error.retryable or isinstance(error, _FULL + _UNANSWERED)
 
 
 async def pause(kv: ClientOperations, seconds: float) -> None:
-    """Sleep as this client does: a blocking one blocks its thread."""
+    """Sleep in the way of this client: the blocking client blocks its thread, the asyncio client only its task."""
     if is_blocking(kv):
         clock.sleep(seconds)
     else:
@@ -67,9 +67,10 @@ async def pause(kv: ClientOperations, seconds: float) -> None:
 async def through_outages(
     kv: ClientOperations, deadline: Deadline, what: str, attempt: Callable[[], Awaitable[T]]
 ) -> T:
-    """Return what `attempt` returns, and repeat it after temporary errors. Raises the last one at the deadline.
+    """Call `attempt` and return its result. Retry after temporary errors, and raise the last one at the deadline.
 
-    `attempt` must be safe to repeat although its last write may have happened. `what` is waited for, for the log.
+    `attempt` must be safe to repeat even if its last write took effect. `what` names the thing that the caller waits
+    for, for the log.
     """
     deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
     while True:
@@ -80,8 +81,11 @@ async def through_outages(
 
 
 async def wait_out(kv: ClientOperations, deadline: Deadline, what: str, error: RaftKVError) -> None:
-    """Pause before the next attempt of a waiter, or raise the error. For loops that `through_outages` cannot run."""
-    # A cluster that has never answered may be a wrong address, and waiting would hide that.
+    """Pause before a waiter's next attempt, or raise `error` if there should be no further attempt.
+
+    This is the step of `through_outages`, for loops that do not fit that function.
+    """
+    # If the cluster has never answered, the address may be wrong, and waiting would hide that.
     if not (is_temporary(error) and kv._was_reached) or deadline.has_passed:
         raise error
     deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
@@ -92,9 +96,9 @@ async def wait_out(kv: ClientOperations, deadline: Deadline, what: str, error: R
 
 
 async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Return what `attempt` returns, and repeat it after temporary errors. Raises the last one when `held` has ended.
+    """Call `attempt` and return its result. Retry after temporary errors, and raise the last one when `held` ends.
 
-    `attempt` must be safe to repeat although its last write may have happened. `what` it does, for the log.
+    `attempt` must be safe to repeat even if its last write took effect. `what` describes the action for the log.
     """
     log = OutageLog(f"still trying to {what}")
     while True:
@@ -110,10 +114,10 @@ async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Cal
 async def release(
     kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]], *, waits: bool
 ) -> T:
-    """As `while_valid`, for a request that frees something and must not be forgotten when its caller goes on.
+    """Like `while_valid`, for a request that frees something and must be completed even if its caller moves on.
 
-    Unless the caller `waits`, it makes one attempt and gets its error. The repetitions then go on in the background.
-    So they do when the caller is interrupted meanwhile.
+    Without `waits`, the caller makes one attempt and gets its error, and the retries continue in the background. They
+    also continue there if the caller is interrupted.
     """
     try:
         return await (while_valid(kv, held, what, attempt) if waits else attempt())
@@ -134,7 +138,7 @@ def repeat_in_background(
     """Run `while_valid` in a task or thread, which ends with the client at the latest."""
 
     async def repeat() -> None:
-        with suppress(RaftKVError):  # what is held ends with its lease
+        with suppress(RaftKVError):  # if all attempts fail, the end of the lease frees what is held
             await while_valid(kv, held, what, attempt)
 
     if held.valid_for > 0:

@@ -1,7 +1,8 @@
-"""Ranges inside of transactions, page by page.
+"""Reads ranges inside transactions, page by page.
 
-A member cuts a large answer (limits.range_reply_bytes_max) and sets `more`. The client reads on by itself for `range`,
-but not within a transaction. These ranges do not count the keys behind the limit either, which would read all of them.
+A member truncates a large answer (limits.range_reply_bytes_max) and sets `more`. The client fetches the rest by itself
+for `range`, but not inside a transaction. These ranges also do not count the keys beyond their limit, because the
+member would have to read all of them.
 """
 
 from typing import AsyncIterator, Awaitable, Final
@@ -18,7 +19,7 @@ PAGE_KEYS: Final = 500
 def page(
     prefix: bytes, *, limit: int = PAGE_KEYS, start: bytes = b"", keys_only: bool = False, revision: Revision = 0
 ) -> Range:
-    """The first keys with `prefix`, from the key `start` on. The answer can be cut: check `more`."""
+    """The operation that reads the first keys with `prefix`, from `start` on. Check `more` in its answer."""
     end = prefix_range_end(prefix)
     return Range(start or prefix, end, limit=limit, keys_only=keys_only, revision=revision, counted=False)
 
@@ -34,14 +35,15 @@ def ranges_of(done: TxnResult) -> list[RangeResult]:
 
 
 async def read(kv: ClientOperations, *reads: Operation) -> list[RangeResult]:
-    """The answers to these reads, at one revision."""
+    """Run these reads in one transaction, and return their answers, which are all from one revision."""
     return ranges_of(await kv.txn().then(*reads).commit())
 
 
 async def read_since(kv: ClientOperations, reads: Txn[Awaitable[TxnResult]], revision: Revision) -> TxnResult:
-    """The result of a transaction that only reads, at this revision or a later one. With 0 it is linearizable.
+    """Run a read-only transaction at `revision` or later. If `revision` is 0, the read is linearizable.
 
-    A member that has just announced the revision has applied it, so it can answer without asking the others.
+    A member that has just announced a revision has applied it, so it can answer without asking the others. If the
+    answer turns out to be older, the read is repeated as a linearizable one.
     """
     if revision:
         done = await kv._commit([READ_TXN, SERIALIZABLE, *reads.command[2:]], None)

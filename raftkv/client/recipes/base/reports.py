@@ -1,17 +1,18 @@
-"""What workers report: any value as text, and what an exception means for the work that it ends."""
+"""Helpers for the reports of workers: they turn any value into text, and classify the exception that ended the work."""
 
 import json
 from typing import Final
 
 INTERRUPTS: Final = frozenset({"KeyboardInterrupt", "CancelledError", "GreenletExit"})
-"""The exceptions that end work from outside, by name: those of asyncio and gevent are not imported for this."""
+"""The exceptions that interrupt work from outside. They are matched by name, to avoid importing asyncio and gevent."""
 ENDING_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 
 
 def as_text(value: object) -> str:
-    """Text and bytes as they are, None as no text, an exception with its type, and all else as JSON if possible.
+    """Convert a result or an error to text.
 
-    Never fails: nobody should do a job again because of what its worker has said at the end.
+    Text and bytes stay as they are, None becomes "", an exception gets the name of its type, and anything else becomes
+    JSON if possible. This never fails, because a job must not run again just because its result cannot be converted.
     """
     if isinstance(value, str):
         return str.__str__(value)
@@ -23,7 +24,7 @@ def as_text(value: object) -> str:
         if isinstance(value, (bytes, bytearray, memoryview)):
             return bytes(value).decode("utf-8", "surrogateescape")
         return json.dumps(value, ensure_ascii=False)
-    except Exception:  # also out of methods of the value
+    except Exception:  # the value's own methods can raise anything
         return _described(value)
 
 
@@ -35,16 +36,14 @@ def _described(value: object) -> str:
 
 
 def is_success(error: BaseException | None) -> bool:
-    """Whether the work has ended well: without an exception, or by `sys.exit()`, as programs with click end."""
+    """Whether the work has succeeded: it raised nothing, or called `sys.exit()` with 0 or None, as click does."""
     if isinstance(error, SystemExit) and not is_interrupt(error):
         return error.code is None or (isinstance(error.code, int) and error.code == 0)
     return error is None
 
 
 def is_interrupt(error: BaseException | None) -> bool:
-    """Whether the work was ended from outside, by Ctrl-C, a signal or a cancelled task,
-    which is no fault of the work.
-    """
+    """Whether the work was interrupted by Ctrl-C, a signal or a cancellation, which is not a failure of the work."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_interrupt, error.exceptions))
     if error is None:
@@ -55,7 +54,7 @@ def is_interrupt(error: BaseException | None) -> bool:
 
 
 def _is_from_signal(error: BaseException) -> bool:
-    """Whether a handler of the program has raised it, as `signal(SIGTERM, lambda *_: sys.exit(0))` does."""
+    """Whether a signal handler of the program raised the error, as `signal(SIGTERM, lambda *_: sys.exit(0))` does."""
     import signal
 
     handlers = [signal.getsignal(getattr(signal, name)) for name in ENDING_SIGNALS if hasattr(signal, name)]
@@ -69,14 +68,14 @@ def _is_from_signal(error: BaseException) -> bool:
 
 
 def warn(text: str, *values: object) -> None:
-    """Log what has become of a report, where no exception can say it."""
-    import logging  # only now, because the command line would have to wait for it
+    """Log a warning about a report, in places where no exception can tell the program."""
+    import logging  # imported late, so that it does not slow the start of the command line
 
     logging.getLogger("raftkv.client").warning(text, *values)
 
 
 def failure(error: BaseException) -> str:
-    """The error of an attempt that an exception has ended."""
+    """The error text to record for an attempt that has ended with this exception."""
     if isinstance(error, SystemExit):
         return f"exit code {error.code}" if isinstance(error.code, int) else as_text(error.code)
     return as_text(error)

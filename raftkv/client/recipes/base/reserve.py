@@ -1,9 +1,9 @@
-"""Writes that end work, which a cluster over its quota still accepts from a reserve (RESERVED in wire/commands.py).
+"""Writes that finish work, which a full cluster still accepts from a reserve (RESERVED in wire/commands.py).
 
-So does a role over its quota, and a cluster that has few leases left.
+The reserve applies when the cluster or a role is over its quota, and when the cluster has few leases left.
 
-The plain write is always tried first. So the log of a cluster that was never full has no such command, and its members
-can go back to a version that does not know it.
+The plain write is always tried first. So the log of a cluster that was never full has no RESERVED command, and its
+members can be downgraded to a version that does not know that command.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ from raftkv.wire.commands import RESERVED, Answer, Command
 
 
 async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool) -> TxnResult:
-    """As `txn.commit()`. With `ends_work`, it may use the reserve, and has to be safe to repeat."""
+    """Commit a transaction. With `ends_work`, it may use the reserve, and must then be safe to repeat."""
     try:
         result: TxnResult = await txn.commit()
     except NoSpace as refusal:
@@ -30,9 +30,9 @@ async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool) -> Txn
 async def grant(
     kv: ClientOperations, ttl: float, lease_id: int = 0, *, ends_work: bool, holds: bool = False
 ) -> GrantedLease:
-    """As `kv.lease_grant`. With `ends_work`, it may use any reserve.
+    """Grant a lease. With `ends_work`, the grant may use any reserve.
 
-    With `holds`, it belongs to a claim. It may use the cluster's reserve of leases then, but exceed no quota.
+    `holds` says that the lease is for a claim. It may then use the cluster's reserve of leases, but exceed no quota.
     """
     try:
         return await kv.lease_grant(ttl, lease_id=lease_id)
@@ -43,9 +43,9 @@ async def grant(
 
 
 async def _from_reserve(kv: ClientOperations, command: Command, refusal: RaftKVError) -> Answer:
-    """Raises `refusal` if the cluster has no reserve."""
+    """Send a refused command again as RESERVED. Raises the original `refusal` if the cluster has no reserve."""
     if refusal.may_have_happened:
-        raise refusal  # the caller first has to find out whether it has
+        raise refusal  # the caller first has to find out whether an earlier attempt took effect
     try:
         return await kv._write([RESERVED, 0, command], None)
     except RaftKVError as error:

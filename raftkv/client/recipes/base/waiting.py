@@ -1,8 +1,8 @@
 """How recipes wait: durations and deadlines, requests that wait, and outages of the cluster.
 
-A wait is one request, which the cluster answers when the condition is true; there is no polling. It is repeated
-before the waiter's own lease could expire, so that a waiter that has lost its place in a queue learns it in time, and
-when no member could serve it.
+A wait is one request, which the cluster answers when the condition is true; there is no polling. The request is sent
+again when no member could serve it. It also ends and is sent again before the waiter's lease could expire, so that a
+waiter learns in time that it has lost its place in a queue.
 """
 
 from functools import partial, wraps
@@ -22,7 +22,7 @@ SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 CONFIRM_S: Final = 1.0
 """How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
 _NOT_YET: Final = "the condition did not hold before the deadline"
-"""What a member says at the end of a wait. With another text, `wait_keys` only makes one more read."""
+"""A member's message when a wait times out. If the text ever differs, `wait_keys` merely makes one more read."""
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -43,10 +43,11 @@ def check_duration(seconds: float, what: str) -> None:
 
 
 def own_timeout(method: Method) -> Method:
-    """Called without its `timeout`, the method uses the one that its object was made with: `self._timeout`.
+    """Decorate a method so that a call without `timeout` uses the object's `self._timeout`.
 
-    A default value could not tell this from `timeout=None`, which means no limit. `acquire(True)` is that of
-    threading.Lock: it waits as without an argument. With `blocking=False` there is no time to wait.
+    A default value of None could not be told from an explicit `timeout=None`, which means no limit. `acquire(True)`, as
+    written for a threading.Lock, counts as a call without `timeout`. With `blocking=False`, the object's timeout is not
+    used.
     """
 
     @wraps(method)
@@ -60,7 +61,7 @@ def own_timeout(method: Method) -> Method:
 
 
 class OutageLog:
-    """Writes one line for each outage that a call goes through. `text` says what the call still does."""
+    """Logs one warning for each outage that a call goes through. `text` says what the call is still trying to do."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -73,7 +74,7 @@ class OutageLog:
 
 
 class Deadline:
-    """The time at which the caller's `timeout` (seconds) is over; None: never."""
+    """The time at which a `timeout` in seconds, counted from now, is over. With None it never is."""
 
     __slots__ = ("_ends_at", "log", "timeout_s")
 
@@ -93,7 +94,7 @@ class Deadline:
         return monotonic() >= self._ends_at
 
     def at_most(self, seconds: float) -> "Deadline":
-        """This one, or an earlier one in so many seconds."""
+        """A deadline `seconds` from now, or at the time of this deadline if that is earlier."""
         earlier = Deadline(min(self.remaining_s, seconds))
         earlier.log = self.log
         return earlier
@@ -109,10 +110,10 @@ async def wait_keys(
     after: Revision = 0,
     lease: LeaseHandle | None = None,
 ) -> WaitResult | None:
-    """Wait as `wait_for` does, and return its result, or None when the deadline passed.
+    """Call `wait_for` until its condition holds, and return its result. Returns None if the deadline passes first.
 
-    Raises LockLost when the lease was lost meanwhile. Raises the error of an outage that lasts until the deadline:
-    nobody knows then whether the condition holds.
+    Raises LockLost if `lease` is lost meanwhile. If an outage lasts until the deadline, its error is raised, because it
+    is then unknown whether the condition holds.
     """
     is_in_doubt = False
 
@@ -121,19 +122,20 @@ async def wait_keys(
         try:
             return await kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
         except RaftKVError as error:
-            # An ordinary timeout has this answer of a member, or none if the client's own timer was faster.
+            # After an ordinary timeout, a member has answered _NOT_YET, or there is no answer because the client's own
+            # timer fired first. Anything else may be an outage.
             answers = [*error.details.get("endpoints", {}).values()]
             is_in_doubt = not isinstance(error, DeadlineExceeded) or (bool(answers) and _NOT_YET not in answers)
             raise
 
     found = await repeat_wait(wait, deadline, lease)
-    if found is None and is_in_doubt:  # another member may have served the rest of the wait
+    if found is None and is_in_doubt:  # the outage may be over, and another member may have served the rest of the wait
         await check_reachable(kv, partial(kv.get_kv, keys[0]))
     return found
 
 
 async def check_reachable(kv: ClientOperations, read: Callable[..., Awaitable[object]]) -> None:
-    """Raise Unreachable or NoQuorum unless the cluster answers `read(timeout=)` soon. A refusal is an answer."""
+    """Raise Unreachable or NoQuorum unless the cluster soon answers `read(timeout=)`. A refusal is an answer."""
     try:
         await read(timeout=min(CONFIRM_S, kv._timeout_s))
     except (DeadlineExceeded, Unreachable) as error:
@@ -145,7 +147,7 @@ async def check_reachable(kv: ClientOperations, read: Callable[..., Awaitable[ob
 
 
 async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None) -> T | None:
-    """As `wait_keys`, for any request that waits. `wait` sends it with a timeout in seconds."""
+    """The loop of `wait_keys`, for any request that waits. `wait` sends the request with a timeout in seconds."""
     while not deadline.has_passed:
         wait_s = min(deadline.remaining_s, WAIT_S_MAX)
         if lease is not None:
