@@ -125,7 +125,7 @@ class _Folder(NamedTuple):
 async def find_celery_prefixes(kv: ClientOperations) -> list[bytes]:
     """The prefixes that Celery uses as a broker, among the keys that the user may read. Sorted."""
     found: set[bytes] = set()
-    async for keys in key_pages(kv, lambda key: _behind_table(key, found)):
+    async for keys in key_pages(kv, lambda key: _key_after_table(key, found)):
         tried: set[tuple[bytes, str | None]] = set()
         for entry in keys:
             match = _EVIDENCE.fullmatch(entry.key)
@@ -137,7 +137,7 @@ async def find_celery_prefixes(kv: ClientOperations) -> list[bytes]:
     return sorted(found)
 
 
-def _behind_table(key: bytes, prefixes: set[bytes]) -> bytes:
+def _key_after_table(key: bytes, prefixes: set[bytes]) -> bytes:
     """If `key` is a message or a result below a known prefix, return the key after its table, else b""."""
     for match in re.finditer(rb"/(?=[qru]/)", key):
         if key[: match.end()] in prefixes:
@@ -176,7 +176,7 @@ async def read_queues(kv: ClientOperations, prefix: bytes) -> list[CeleryQueue]:
         size, sent_s = waiting.get(part, (0, None))
         name = unquote(part.decode())
         # Skip names that our transport would have encoded differently: another program has written them.
-        if _part(name) == part:
+        if _encoded_name(name) == part:
             queues.append(CeleryQueue(prefix, name, size, held[part], sent_s, part in temporary - lasting))
     return sorted(queues, key=lambda queue: queue.name)
 
@@ -193,7 +193,7 @@ async def read_details(kv: ClientOperations, prefix: bytes, name: str, messages_
     longest: list[KeyValue] = []
     async for folder in _folders(kv, prefix + b"u/", _HELD):
         number, part = folder.start.split(b"/")[-3:-1]
-        if part == _part(name):
+        if part == _encoded_name(name):
             owner, alive = await read(kv, Get(prefix + b"o/" + number), Get(prefix + b"w/" + number))
             who = owner.kvs[0].value.decode(errors="backslashreplace")[:TEXT_CHARACTERS_MAX] if owner.kvs else ""
             holders[folder.start] = Holder(who, int(number, 16), bool(alive.kvs), folder.size)
@@ -259,7 +259,7 @@ async def _declared(kv: ClientOperations, prefix: bytes) -> tuple[set[bytes], se
     return lasting, temporary
 
 
-def _part(name: str) -> bytes:
+def _encoded_name(name: str) -> bytes:
     """A queue's name as it is encoded in keys."""
     return quote(name, safe="@:").encode()
 

@@ -40,8 +40,8 @@ class _Reader:
 
     def __init__(self, kv: ClientOperations, keys: set[bytes]) -> None:
         self.keys = keys
-        self.has_news = new_event(kv)
-        self.has_news.set()  # the first step yields the current keys, even if there are none
+        self.has_changes = new_event(kv)
+        self.has_changes.set()  # the first step yields the current keys, even if there are none
 
 
 class _Copy:
@@ -138,12 +138,12 @@ class _Copy:
             self.revision = revision
             for reader in list(self.readers) if changed else ():
                 reader.keys.update(changed)
-                reader.has_news.set()
+                reader.has_changes.set()
 
     def _wake_readers(self) -> None:
         with self.lock:
             for reader in list(self.readers):
-                reader.has_news.set()
+                reader.has_changes.set()
 
     def add_reader(self) -> _Reader:
         self.check()
@@ -152,7 +152,7 @@ class _Copy:
             self.readers.append(reader)
         return reader
 
-    def take_news(self, reader: _Reader) -> set[bytes] | None:
+    def take_changes(self, reader: _Reader) -> set[bytes] | None:
         """Return and reset the reader's changed keys, or return None if the iteration is over.
 
         Raises the error that has stopped the updates, if there is one.
@@ -161,11 +161,11 @@ class _Copy:
             return None
         self.check()
         with self.lock:
-            reader.has_news.clear()
+            reader.has_changes.clear()
             keys, reader.keys = reader.keys, set()
         # The updates have just stopped, and `clear` may have erased the last wake-up.
         if self.is_closed or self.error is not None:
-            reader.has_news.set()
+            reader.has_changes.set()
         return keys
 
     def remove_reader(self, reader: _Reader) -> None:
@@ -196,7 +196,7 @@ class _Following(Remade, Mapping[Bytes, bytes]):
     @property
     def revision(self) -> Revision:
         """The revision of the cluster that the mapping shows at the moment."""
-        return self._checked().revision
+        return self._live_copy().revision
 
     def copy(self) -> dict[bytes, bytes]:
         """Take a snapshot of the mapping, for example to read several keys consistently.
@@ -208,17 +208,17 @@ class _Following(Remade, Mapping[Bytes, bytes]):
             InvalidRequest: The mapping is closed, or has not read its keys yet.
             RaftKVError: An error such as PermissionDenied has stopped the updates.
         """
-        shown = self._checked()
+        shown = self._live_copy()
         with shown.lock:
             return dict(shown.values)
 
     def __getitem__(self, key: Bytes) -> bytes:
-        shown = self._checked()
+        shown = self._live_copy()
         with shown.lock:  # so that the changes of a revision are seen all together or not at all
             return shown.values[as_bytes(key)]
 
     def __len__(self) -> int:
-        shown = self._checked()
+        shown = self._live_copy()
         with shown.lock:
             return len(shown.values)
 
@@ -248,7 +248,7 @@ class _Following(Remade, Mapping[Bytes, bytes]):
         state = "" if shown is None else f": {len(shown.values)} keys at revision {shown.revision}"
         return f"<{type(self).__name__} {printable(self._prefix)!r}{': closed' if self._is_closed else state}>"
 
-    def _checked(self) -> _Copy:
+    def _live_copy(self) -> _Copy:
         """Return the current copy. Raises if it is no longer updated, so that no stale value passes for current."""
         shown = self._current()
         if shown is None and not self._is_closed:
@@ -314,10 +314,10 @@ class AsyncFollow(_Following):
             InvalidRequest: The mapping was closed before the iteration began, or has not read its keys yet.
             RaftKVError: An error such as PermissionDenied or ClientClosed has stopped the updates.
         """
-        shown = self._checked()
+        shown = self._live_copy()
         reader = shown.add_reader()
         try:
-            while await reader.has_news.wait() and (keys := shown.take_news(reader)) is not None:
+            while await reader.has_changes.wait() and (keys := shown.take_changes(reader)) is not None:
                 yield keys
         finally:
             shown.remove_reader(reader)
@@ -355,7 +355,7 @@ class Follow(_Following):
         self._starting: dict[int, SignalSafeLock] = {}  # by process; setdefault is atomic between threads
 
     def __enter__(self) -> Self:
-        self._checked()
+        self._live_copy()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -375,10 +375,10 @@ class Follow(_Following):
             RaftKVError: The first read has failed, or an error such as PermissionDenied or ClientClosed has stopped the
                 updates.
         """
-        shown = self._checked()
+        shown = self._live_copy()
         reader = shown.add_reader()
         try:
-            while bool(reader.has_news.wait()) and (keys := shown.take_news(reader)) is not None:
+            while bool(reader.has_changes.wait()) and (keys := shown.take_changes(reader)) is not None:
                 yield keys
         finally:
             shown.remove_reader(reader)

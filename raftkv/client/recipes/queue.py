@@ -135,15 +135,15 @@ def item_number(name: bytes) -> int:
 def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
     """Sort items by priority. Within a priority, items that have failed often go last, by their number of claims."""
     start = len(prefix) + 2
-    return sorted(items, key=lambda item: (item.key[start : start + 10], claims_too_many(item)))
+    return sorted(items, key=lambda item: (item.key[start : start + 10], excess_claims(item)))
 
 
-def claims_too_many(item: KeyValue) -> int:
+def excess_claims(item: KeyValue) -> int:
     """By how many claims the item exceeds CLAIMS_BEFORE_LAST, or 0."""
     return max(item.version - 1 - CLAIMS_BEFORE_LAST, 0)
 
 
-def _stored(value: Payload) -> Bytes:
+def _encode_payload(value: Payload) -> Bytes:
     """Encode a payload. None is refused, because it is more often a mistake than an intended value."""
     if isinstance(value, (dict, list, tuple, int, float)):
         return json.dumps(value, ensure_ascii=False)
@@ -383,7 +383,7 @@ class AsyncQueue(AsyncWorkQueue):
             TypeError: The value is None, or cannot be expressed as JSON.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        value = _stored(value)
+        value = _encode_payload(value)
         priority = checked_priority(priority)
         number = await self.kv.increment(self._prefix + b"n", timeout=timeout)
         item = b"%010d/%020d" % (PRIORITY_MAX - priority, number)
@@ -625,7 +625,7 @@ class AsyncQueue(AsyncWorkQueue):
             # Items that have failed often may fill the whole page. Fresh items of the same priority go before them, so
             # read on until one is found, or the priority or the queue ends.
             first = unclaimed and unclaimed[0].key[: length + 10]
-            is_found = any(not claims_too_many(item) or item.key[: length + 10] != first for item in unclaimed)
+            is_found = any(not excess_claims(item) or item.key[: length + 10] != first for item in unclaimed)
             if is_found or not (items.more or len(seen) < len(items.kvs)):
                 # Claimed items are at the head of the queue, so the next read has to be long enough to pass them.
                 self._read_max = min(ITEMS_READ + 2 * len(taken), ITEMS_READ_MAX)

@@ -40,11 +40,11 @@ class ClaimWatch:
         self._keys = keys
         self._events: dict[int, asyncio.Event] = {}  # one at most; setdefault is atomic between threads
         self._task: Any = None
-        self._is_begun = False
+        self._is_watching = False
         self._is_lost = False
         self.is_over = False
         """Whether the holder has begun to release the hold. From then on, a deleted key is not a loss."""
-        self._short_until = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
+        self._watch_from = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: Any = None
         if not is_blocking(self._kv):
@@ -58,7 +58,7 @@ class ClaimWatch:
         """The event, whose first use starts the watch. A forked child gets the lease's event, which counts as set."""
         if self._lease.is_inherited:
             return self._lease.lost
-        event = self._made_event()
+        event = self._ensure_event()
         self._begin()
         return event
 
@@ -70,7 +70,7 @@ class ClaimWatch:
     @property
     def valid_for(self) -> float:
         """The lease's `valid_for`, or 0 if the hold is lost. Starts the watch if the hold is WATCHED_AFTER_S old."""
-        if not (self._is_begun or self._lease.is_inherited) and monotonic() >= self._short_until:
+        if not (self._is_watching or self._lease.is_inherited) and monotonic() >= self._watch_from:
             self._begin()
         return 0.0 if self._is_lost else self._lease.valid_for
 
@@ -82,7 +82,7 @@ class ClaimWatch:
 
     def follow(self, watch: Coroutine[Any, Any, None]) -> None:
         """Start the holder's own watch at once, in place of the default one. That watch has to call `lose`."""
-        self._is_begun = True
+        self._is_watching = True
         self._task = start(self._kv, watch, "raftkv-grant")
 
     def end(self) -> None:
@@ -113,7 +113,7 @@ class ClaimWatch:
             else:
                 self._loop.call_soon_threadsafe(call)
 
-    def _made_event(self) -> "asyncio.Event":
+    def _ensure_event(self) -> "asyncio.Event":
         if not self._events:
             event: Any = new_event(self._kv)
             # The lease can be known to be lost before the watch wakes up.
@@ -122,14 +122,14 @@ class ClaimWatch:
         return self._events[0]
 
     def _begin(self) -> None:
-        if self._is_begun or self.is_over or self.is_lost:
+        if self._is_watching or self.is_over or self.is_lost:
             return
         if self._loop is not None:
             from raftkv.client.aio.home_loop import running_loop
 
             if running_loop() is not self._loop:
                 return  # called from another thread; the timer will start the watch in the right loop
-        self._is_begun = True
+        self._is_watching = True
         revision = run(self._check()) if is_blocking(self._kv) else None
         if not self._is_lost:
             self._task = start(self._kv, self._watch(revision), "raftkv-claim")

@@ -318,14 +318,14 @@ class Holdings:
         """
         owner = self.caller_id()
         if owner not in self._blocks:
-            owner = min(self._blocks, key=self._is_kept, default=owner)
+            owner = min(self._blocks, key=self._exit_order, default=owner)
         left = self._blocks.pop(owner, 1) - 1
         if left:
             self._blocks[owner] = left
         held = self._held.get(owner)
         return None if held is None else (owner, held)
 
-    def _is_kept(self, owner: object) -> int:
+    def _exit_order(self, owner: object) -> int:
         """The sort key for `exit_block`: 0 if the owner has lost its place, 1 if it holds it, 2 if it has none."""
         held = self._held.get(owner)
         return 2 if held is None else not held.watch.is_lost

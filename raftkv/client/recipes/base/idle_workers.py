@@ -28,7 +28,7 @@ from raftkv.errors import NoSpace, RaftKVError
 IDLE_S: Final = 10.0
 UPKEEP_S: Final = 2.0
 """How often the coordinator polls while the queue needs upkeep, for example while other workers have claims."""
-FEW: Final = 8
+COORDINATOR_WATCHERS_MAX: Final = 8
 """Up to this many idle workers all watch the coordinator's key, so that they replace a failed one at once."""
 WOKEN_MAX: Final = 64
 WAKE_UP_KEY: Final = b"bell"
@@ -116,7 +116,7 @@ class IdleWorker:
                 Put(self._key, "", lease=self.lease.id),
                 Get(wake_up_key),
                 Get(coordinator_key),
-                page(self._prefix + b"idle/", limit=FEW + 1, keys_only=True),
+                page(self._prefix + b"idle/", limit=COORDINATOR_WATCHERS_MAX + 1, keys_only=True),
             )
             .else_(Put(self._key, "" if was_late else "woken", lease=self.lease.id), Get(coordinator_key))
             .commit()
@@ -134,7 +134,7 @@ class IdleWorker:
             await self._kv.put_if_absent(wake_up_key, MARK)
             return False
         self._entered = done.revision
-        self._watched = [self._key, coordinator_key] if len(idle.kvs) <= FEW else [self._key]
+        self._watched = [self._key, coordinator_key] if len(idle.kvs) <= COORDINATOR_WATCHERS_MAX else [self._key]
         if found.kvs and found.kvs[0].value != self._key:
             return True
         # The key is this worker's own if the answer to an earlier attempt was lost.

@@ -19,16 +19,16 @@ def as_text(value: object) -> str:
     if value is None:
         return ""
     if isinstance(value, BaseException):
-        return f"{type(value).__name__}: {_described(value)}".removesuffix(": ")
+        return f"{type(value).__name__}: {_safe_str(value)}".removesuffix(": ")
     try:
         if isinstance(value, (bytes, bytearray, memoryview)):
             return bytes(value).decode("utf-8", "surrogateescape")
         return json.dumps(value, ensure_ascii=False)
     except Exception:  # the value's own methods can raise anything
-        return _described(value)
+        return _safe_str(value)
 
 
-def _described(value: object) -> str:
+def _safe_str(value: object) -> str:
     try:
         return str.__str__(str(value))
     except Exception:
