@@ -1,6 +1,4 @@
-"""A folder of backups, as `raftkv snapshot save DIR` keeps it: the names of its files,
-and which of them are deleted.
-"""
+"""File names and retention in a folder of backups, as written by `raftkv snapshot save DIR`."""
 
 import re
 import time
@@ -14,12 +12,16 @@ from raftkv.errors import RaftKVError
 from raftkv.server.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned, inspect
 
 FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
-"""When the backup was begun, in UTC."""
+"""The name contains the time at which the backup began, in UTC."""
 STALE_FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ-stale.rkv"
-"""--keep leaves such files alone, also that of earlier versions."""
+"""The name of a backup made with --stale. --keep never deletes such a file, not even in earlier versions of raftkv."""
 NAMES = re.compile(r"raftkv-\d{4}-\d\d-\d\dT\d{6}Z(-stale)?\.rkv")
 PART_IDLE_SECONDS = 3600
-"""Earlier versions do not lock the file that they write, and some file systems have no locks."""
+"""A partial backup is deleted only if it has not been modified for this long.
+
+The file's lock is not enough: earlier versions do not lock the file that they write, and some file systems have no
+locks.
+"""
 
 
 def new_name(*, is_stale: bool) -> str:
@@ -28,9 +30,9 @@ def new_name(*, is_stale: bool) -> str:
 
 
 def delete_old_parts(folder: Path) -> None:
-    """Deletes what attempts have left that were killed."""
+    """Deletes the partial files that killed backup runs have left behind."""
     for part in folder.glob(f"*{PART_SUFFIX}"):
-        with suppress(OSError):  # it has just been finished, or cannot be deleted: neither must prevent the new backup
+        with suppress(OSError):  # the file was just finished or cannot be deleted; neither may fail the new backup
             if NAMES.fullmatch(part.stem) and time.time() - part.stat().st_mtime > PART_IDLE_SECONDS:
                 delete_abandoned(str(part))
 
@@ -43,14 +45,15 @@ def delete_expired(
     on_deleted: Callable[[Path], object] = lambda file: None,
     newest: int = 0,
 ) -> dict[Path, str]:
-    """Deletes the expired backups beside `new` that a better one of their cluster replaces.
+    """Deletes the expired backups in the folder of `new` that a more recent backup of the same cluster supersedes.
 
-    `cluster_id` and `revision` are those of `new`. The `newest` backups, `new` included, do not expire. Returns the
-    expired files that stay, each with the reason. Only expired files are read, so a run usually verifies one. Raises
-    OSError if a file cannot be deleted.
+    `cluster_id` and `revision` describe the backup `new`. The `newest` most recent backups, counting `new`, never
+    expire. Returns the expired files that were kept, each with the reason. Only expired files are read, so a run
+    usually verifies a single file. Raises OSError if a file cannot be deleted.
     """
     kept: dict[Path, str] = {}
     by_cluster: dict[int, dict[Path, BackupInfo]] = {}
+    # With a retention of -inf every backup counts as expired, so this selects all other backups, newest first.
     others = [file for file in sorted(new.parent.iterdir(), reverse=True) if file != new and _is_expired(file, -inf)]
     for file in reversed(others[max(newest - 1, 0) :]):
         if _is_expired(file, keep_seconds):
@@ -75,7 +78,7 @@ def delete_expired(
 
 
 def _is_expired(file: Path, keep_seconds: float) -> bool:
-    """False for all files with other names."""
+    """Whether the file is a backup older than `keep_seconds`. False if its name does not match FILE_NAME."""
     try:
         saved_at = time.strptime(file.name, FILE_NAME)
     except ValueError:

@@ -1,9 +1,11 @@
 """One worker process of `raftkv bench`: keeps requests in flight and records their latencies.
 
-Each lane sends one request after another; all lanes share one multiplexed client. The command and the worker exchange
-lines. To the worker: its plan as JSON, then `go`, and `stop` to end early. From the worker, in JSON: `{"ready": true}`,
-then `{"done": n, "errors": n}` every second, and at the end `{"latencies_us": [[us, n], ...], "errors": {code: n},
-"seconds": s}`. `{"failed": [code, message]}` can come at any time.
+A lane is a task that sends one request after another. All lanes share one multiplexed client.
+
+The parent (commands/bench.py) and the worker exchange lines. The parent sends the plan as JSON, then `go`, and `stop`
+to end the run early. The worker sends JSON: `{"ready": true}`, then `{"done": n, "errors": n}` every second, and
+finally `{"latencies_us": [[us, n], ...], "errors": {code: n}, "seconds": s}`. It can send `{"failed": [code, message]}`
+at any time.
 """
 
 import asyncio
@@ -52,19 +54,20 @@ class Results:
         self.errors: Counter[str] = Counter()
 
     def stop(self) -> None:
-        """The command was interrupted: it has sent another line, or has ended."""
+        """Ends the run early. Called when stdin becomes readable: the parent has sent `stop`, or has exited."""
         self.end_at = 0.0
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
 
 
 def key_of(number: int) -> str:
-    """All keys have the same length."""
+    """Returns the key with this number, padded so that all keys have the same length."""
     return f"{KEY_PREFIX}{number:010d}"
 
 
 def rounded_up(latency_us: int) -> int:
-    """Keeps the leading bits, as G. Tene's HdrHistogram does: the error is at most 1/64, and few different values
-    remain.
+    """Rounds a latency up, keeping only its leading bits, as G. Tene's HdrHistogram does.
+
+    The relative error is at most 1/64, and few distinct values remain to be counted.
     """
     return latency_us | ((1 << max(0, latency_us.bit_length() - LATENCY_BITS)) - 1)
 

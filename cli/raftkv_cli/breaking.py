@@ -1,6 +1,7 @@
-"""`--break TOKEN` of `raftkv lock`, `semaphore` and `elect`: takes it from a holder that hangs.
+"""`--break TOKEN` of `raftkv lock`, `semaphore` and `elect`: takes the lock away from a holder that hangs.
 
-A token names one hold, and no later one. A lease does not: a client uses the same lease for one lock after the other.
+The holder is named by its fencing token, which identifies a single acquisition. A lease id could also hit a later
+acquisition, because a client reuses its lease for one lock after another.
 """
 
 from raftkv_cli import exit_codes
@@ -17,12 +18,15 @@ BREAK = Option(
 
 
 def break_hold(call: Call) -> int:
-    """Ends the hold with the token, of whichever kind: `raftkv lock --queue` lists all kinds. Returns the exit code."""
+    """Ends the acquisition that has this token, and returns the exit code.
+
+    Every kind of recipe is tried, whatever the verb, because `raftkv lock --queue` lists all kinds.
+    """
     if call.rest:
         raise UsageError("--break cannot be combined with a command")
     name, token = call.key("NAME"), call.number(BREAK.name)
     client = call.client
-    # An election has the keys of a lock, and so have the participants of a double barrier, below NAME/m/.
+    # An election uses the same keys as a lock. So do the participants of a double barrier, below NAME/m/.
     kinds = client.lock(name), client.semaphore(name, 1), client.lock(name + b"/m")
     if any(kind.break_hold(token) for kind in kinds):
         call.show_ok()
@@ -32,7 +36,7 @@ def break_hold(call: Call) -> int:
 
 
 def advise_break(call: Call, tokens: list[int]) -> None:
-    """Below a table of the holders with these tokens. Only for people: scripts read that table."""
+    """Prints a hint about --break below a table of holders. Only on a terminal, because scripts parse the table."""
     if tokens and call.output != "json" and is_interactive():
         import shlex
 

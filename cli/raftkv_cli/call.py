@@ -1,4 +1,4 @@
-"""What the function of a verb gets: its arguments and options, the client, and the way to print its result."""
+"""`Call`, the argument of every verb's function: arguments, options, the client, and methods that print results."""
 
 import os
 from contextlib import ExitStack
@@ -39,11 +39,11 @@ class Call:
         self.rest = rest
         """The command after `--`; for a verb with `parses_itself`, all words after the verb."""
         self.opened = ExitStack()
-        """What is closed when the verb has ended."""
+        """Resources that are closed when the verb returns."""
 
     @cached_property
     def client(self) -> "Client":
-        """It is opened at its first use, which may prompt for a password."""
+        """The client. It is opened on first use, which may prompt for a password."""
         return self.opened.enter_context(open_client(self.settings))
 
     def flag(self, name: str) -> bool:
@@ -65,7 +65,7 @@ class Call:
         return float(value)
 
     def parts(self, name: str) -> list[str]:
-        """The parts of an option such as `a,b`; none without the option."""
+        """Returns the items of a comma-separated option, or an empty list if the option is not given."""
         return split_list(self.text(name)) if name in self.options else []
 
     def argument(self, name: str, convert: Callable[[str], T]) -> T:
@@ -80,12 +80,13 @@ class Call:
         text = self.arguments[name] if name in self.arguments else self.text(name, default)
         if not text:
             raise UsageError(f"{name} is empty")
+        # A script or list of keys that was saved on Windows adds a carriage return or a byte order mark.
         if (text[-1] == "\r" or text[0] == "\ufeff") and text.strip("\r\ufeff").isprintable():
             write_message("", f"{name} {text!r} has invisible characters: does it come from a file of Windows?")
         return os.fsencode(text)
 
     def at_most_one(self, *names: str) -> str:
-        """Which of these options is given, or an empty text. Raises UsageError if several are."""
+        """Returns the name of the given option, or "" if none of `names` is given. Raises UsageError for several."""
         given = [name for name in names if name in self.options]
         if len(given) > 1:
             raise UsageError(f"{given[0]} and {given[1]} exclude each other")
@@ -96,8 +97,9 @@ class Call:
     ) -> None:
         """Prints a result in the format of --output: `document` as JSON, `text` for `value`, or `table`.
 
-        If only one of `text` and `table` is given, it serves both formats. In `text`, a string is a line, and bytes are
-        printed unchanged. For long results pass iterators: only the one that is printed is run.
+        If only one of `text` and `table` is given, it serves both formats. In `text`, each string is printed as a line,
+        and bytes are printed unchanged. Pass iterators for long results: only the iterator of the chosen format is
+        consumed.
         """
         with at_once():
             if self.output == "json":
@@ -117,7 +119,7 @@ class Call:
 
 
 def one_row(cells: Mapping[str, object]) -> Table:
-    """A table of these cells, by their headings."""
+    """Returns a table with a single row. `cells` maps each heading to its cell."""
     return [*cells], [[*cells.values()]]
 
 

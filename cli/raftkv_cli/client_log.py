@@ -1,6 +1,6 @@
-"""Writes the warnings of the client library, such as that it waits through an outage, as lines of the command line.
+"""Prints the client library's warnings, such as those about an outage, as the command line's messages on stderr.
 
-Only verbs that wait or hold something import this, because `logging` would slow down the others.
+Only verbs that wait for or hold something import this module, because importing `logging` would slow the others down.
 """
 
 import logging
@@ -14,7 +14,10 @@ WAITING, TRYING = "still waiting", "still trying"
 
 
 class Lines(logging.Handler):
-    """Says once that the verb waits through an outage, and once that it repeats a report or a release."""
+    """Prints log records on stderr. Of the repeated outage warnings, only the first of each kind is printed.
+
+    The two kinds are waiting through an outage, and retrying a report or a release.
+    """
 
     def __init__(self, verb: str) -> None:
         super().__init__(logging.WARNING)
@@ -29,7 +32,7 @@ class Lines(logging.Handler):
                     self._said.add(kind)
                     write_message(self._verb, f"{code}: {message}; {WAITING if kind == WAITING else doing}")
             case _:
-                # Without the advice to use a lease process, which the command line does not have (connect.py).
+                # Drop the sentence that recommends a lease process: the command line never uses one (see connect.py).
                 sentences = record.getMessage().split(". ")
                 write_message(self._verb, ". ".join(each for each in sentences if "lease_process" not in each))
 

@@ -14,32 +14,31 @@ if TYPE_CHECKING:
 
 
 OPEN_END = b"\0"
-"""A range end that means the end of all keys; as a key, the first one."""
+"""As a range end, it means "up to the last key". As a key, it is the smallest possible key."""
 SILENT_SECONDS = 1.0
 
 
 @contextmanager
 def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
-    """Opens a client for the configured endpoints.
+    """Opens a client for the configured endpoints. `options` are further arguments of `Client`.
 
-    It connects on the first request. `options`: further arguments of Client.
-
-    Closing it revokes its leases. That matters at Ctrl-C or SIGTERM: a lock may have been acquired just before the
-    signal, and the verb that would release it does not know it yet.
+    The client connects on the first request. Closing it revokes its leases, which matters after Ctrl-C or SIGTERM: a
+    lock may have been acquired just before the signal, too late for the verb to know that it must release it.
     """
     from raftkv import Client
 
     if is_etcd(settings):
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # Whatever RAFTKV_LEASE_PROCESS says: that process would free the lock of a killed verb at once, while the command
-    # still has its grace.
+    # Never use a lease process, even if RAFTKV_LEASE_PROCESS is set. If this process is killed, a lease process would
+    # release the lock at once, while the command is still running in its grace period.
     client = Client(**client_arguments(settings), **options, lease_process=False)
     with client, silence_reported(client, settings) if is_terminal() else nullcontext():
         try:
             yield client
         except Unreachable as error:
-            # etcd accepts the connection, and then waits for the rest of an HTTP request.
+            # This is how etcd looks to the native client: it accepts the connection, and then waits for the rest of
+            # what it takes for an HTTP request.
             if client._was_reached or is_etcd(settings) or "(timed out)" not in error.message:
                 raise
             advice = "if the server is etcd, write etcd:// in front of the endpoints"
@@ -51,7 +50,7 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
     """Says once on stderr that the cluster does not answer, if that takes longer than a second."""
     import threading
 
-    view = client._kv_engine.cluster_view  # the engine for etcd notes no silence in it
+    view = client._kv_engine.cluster_view  # the etcd engine never sets `is_silent`
     is_over = threading.Event()
 
     def tell() -> None:
@@ -60,7 +59,7 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
                 where = ", ".join(settings.endpoints)
                 write_message("", f"{where}: no answer yet, trying for {settings.timeout_seconds:g} s (--timeout)")
             if view.is_silent or view.leader_id:
-                return  # said, or it has answered
+                return  # the message was printed, or the cluster has answered
 
     threading.Thread(target=tell, daemon=True).start()
     try:
@@ -70,7 +69,7 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
 
 
 def client_arguments(settings: Settings) -> dict[str, Any]:
-    """The settings as arguments of a client, by name. Prompts for a missing password. Raises UsageError."""
+    """Converts the settings to keyword arguments of a client. Prompts for a missing password. Raises UsageError."""
     user, password = login(settings)
     return {
         "endpoints": ",".join(settings.endpoints),

@@ -1,5 +1,6 @@
-"""What members tell only on the routes of the console (docs/console-routes.md): names,
-and since when locks and Celery's messages are held.
+"""Reads from the members' console API (docs/console-routes.md) what the client protocol does not offer.
+
+That is lists of names, and the times since which locks and Celery's messages have been held.
 """
 
 import json
@@ -16,9 +17,13 @@ TIMEOUT_SECONDS = 1.0
 
 
 def answers(settings: Settings, route: str, timeout_s: float = TIMEOUT_SECONDS) -> Iterator[Any]:
-    """What the first members answer to GET /api/v1/`route`; nothing from those that do not answer at once."""
+    """Yields the JSON response to GET /api/v1/`route` from each of the first three endpoints.
+
+    Members that refuse, or do not answer within `timeout_s`, are skipped.
+    """
     if is_etcd(settings) or (settings.user is not None and settings.password is None):
-        return  # the password was asked for, and is not asked for again
+        # Etcd has no console; a password that was prompted for is not in the settings, and is not asked for twice.
+        return
     tls = None if settings.tls is None else TlsConnector(settings.tls)
     login = f"{settings.user}:{settings.password}".encode()
     credentials = None if settings.user is None else b64encode(login).decode()
@@ -32,13 +37,14 @@ def answers(settings: Settings, route: str, timeout_s: float = TIMEOUT_SECONDS) 
 
 
 def to_id(name: bytes) -> str:
-    """The id of a name, as routes contain it."""
+    """Encodes a name as the id that console routes use: URL-safe base64 without padding."""
     return urlsafe_b64encode(name).rstrip(b"=").decode()
 
 
 def queue_times(settings: Settings, name: bytes, queue: Sequence[Holder]) -> list[float | None]:
-    """For each entry of a lock's queue the Unix time at which it was made; None if no member knows it,
-    or none answers.
+    """Returns, for each entry of a lock's queue, the Unix time at which the entry was created.
+
+    A time is None if the member does not know it, or if no member answers.
     """
     for found in answers(settings, f"locks/{to_id(b'lock:' + name)}") if queue else ():
         try:
@@ -47,5 +53,5 @@ def queue_times(settings: Settings, name: bytes, queue: Sequence[Holder]) -> lis
         except (LookupError, TypeError):
             continue
         if tokens == [entry.token for entry in queue if entry.holds] and len(times) == len(queue):
-            return times  # otherwise the queue has changed meanwhile
+            return times  # on a mismatch the queue has changed since the caller read it
     return [None] * len(queue)

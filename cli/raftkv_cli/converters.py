@@ -47,7 +47,7 @@ def in_bytes(text: str) -> int:
 
 
 def split_list(text: str, separator: str = ",") -> list[str]:
-    """The parts of a list, without the blanks around them: `a, b` is `a,b`."""
+    """Splits a list, and strips the spaces around each item: `a, b` is the same as `a,b`."""
     return [part.strip() for part in text.split(separator)]
 
 
@@ -107,7 +107,7 @@ class OneOf:
     def __init__(self, *choices: str, habits: Mapping[str, str] | None = None) -> None:
         self.choices = choices
         self._habits = habits or {}
-        """What other tools call them."""
+        """Maps the names that other tools use to the `choices` that they mean."""
 
     def __call__(self, text: str) -> str:
         text = self._habits.get(text, text)

@@ -1,4 +1,4 @@
-"""Exit codes, the errors by which a verb ends, and the mapping from errors to codes.
+"""Exit codes, the exceptions that end a verb, and the mapping from the client's errors to exit codes.
 
 Scripts rely on the numbers; docs/cli.md lists them. A write that may have happened always gives 5, whatever the error.
 """
@@ -12,14 +12,14 @@ NOT_FOUND = 3
 NOT_DONE = 4
 UNKNOWN = 5
 SIGNALLED = 128
-"""Plus the number of the signal that ended the command, as in a shell."""
+"""A process that a signal ends exits with this number plus the signal's number, as in a shell."""
 INTERRUPTED = 130
 BROKEN_PIPE = 141
 
 NOT_DONE_CODES = frozenset(
     {"no_quorum", "unreachable", "not_leader", "shutting_down", "deadline_exceeded", "not_acquired"}
 )
-"""No member could serve the request. With may_have_happened=False it was not done."""
+"""Error codes that give NOT_DONE: the request was not served, or the wait for a lock or the like ran out."""
 
 
 NOT_FOUND_CODES = frozenset(

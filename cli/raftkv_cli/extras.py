@@ -12,7 +12,7 @@ SERVER_MODULES = ("uvloop", "aiohttp", "lmdb", "prometheus_client")
 
 
 def require_server(command: str) -> None:
-    """For commands that run a member. Raises Failed on other systems than Linux, and MissingExtra."""
+    """Checks that a member can run here. Raises Failed except on Linux, and MissingExtra if a package is missing."""
     if sys.platform != "linux":
         raise Failed("members need Linux: run them there or in a container; the client works on this system, too")
     if missing := [name for name in SERVER_MODULES if find_spec(name) is None]:
@@ -21,9 +21,9 @@ def require_server(command: str) -> None:
 
 @contextmanager
 def names_missing_package(command: str) -> Iterator[None]:
-    """For commands that need some of the packages.
+    """Turns a failed import of a server package in the block into MissingExtra, which says what to install.
 
-    Raises MissingExtra if an import in the block fails for that reason.
+    It is for commands that need only some of those packages.
     """
     try:
         yield

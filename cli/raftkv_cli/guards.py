@@ -1,6 +1,4 @@
-"""`--guard KEY:REVISION` of `put` and `del`: a write that fails unless the lock with this fencing token
-is still held.
-"""
+"""`--guard KEY:REVISION` of `put` and `del`: the write fails unless the lock with this fencing token is still held."""
 
 import os
 from typing import TYPE_CHECKING, Union
@@ -14,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def parse_guard(text: str) -> tuple[bytes, int]:
-    """Returns the key, which can contain colons, and the revision. Raises ValueError with the end of a sentence."""
+    """Converts KEY:REVISION, where KEY can contain colons. Raises ValueError as the converters in converters.py do."""
     key, colon, revision = text.rpartition(":")
     if not (key and colon and revision.isdecimal() and int(revision)):
         raise ValueError("is not KEY:REVISION, as in $RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN")

@@ -20,7 +20,7 @@ SAME: dict[tuple[str, ...], str] = {
 """The first words of a command line, and the verb that they mean."""
 
 OPTIONS: dict[str, str] = {"--write-out": "--output", "-w": "-o", "-recurse": "--prefix"}
-"""Options with another name here."""
+"""Maps options of other tools to raftkv's names for them."""
 
 INSTEAD: dict[str, str] = {
     "ls": "raftkv get PREFIX --prefix --keys-only",
@@ -67,21 +67,21 @@ INSTEAD: dict[str, str] = {
     "server": "raftkv serve or raftkv dev",
     "agent": "raftkv serve",
 }
-"""First words that are no verb, and what to use."""
+"""Commands of other tools that are not verbs of raftkv, each with the advice that the error message gives."""
 
 
 SEVERAL: dict[str, str] = {
     "get": "one key at a time; a range has --range-end END or --prefix",
     "del": "one key at a time; a range has --range-end END or --prefix",
 }
-"""Verbs that take several keys in other tools, and what to do here."""
+"""Verbs that take several keys in other tools, each with the advice that the error message gives."""
 
 READERS = ("get", "watch", "status", "health", "version")
-"""Verbs that change nothing: only these are suggested for a verb that does not exist."""
+"""Read-only verbs. Only these are suggested as the correction of a misspelled verb."""
 
 
 def same_verb(words: Sequence[str]) -> tuple[str, int]:
-    """The verb that the first words mean and the number of these words; ("", 0) if they mean none."""
+    """Looks up the first words in SAME. Returns the verb and the number of words it replaces, or ("", 0)."""
     for count in (3, 2, 1):
         verb = SAME.get(tuple(words[:count]))
         if verb is not None:

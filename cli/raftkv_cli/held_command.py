@@ -1,9 +1,9 @@
-"""Runs a command while a lock, a leadership or the like is held, as a job of the shell that started it.
+"""Runs a command while a lock, a leadership or the like is held, with the job control that a shell user expects.
 
-The command gets its own process group. Signals are forwarded to it, it gets the terminal if this process has it, and
-its exit code is returned. Ctrl-Z stops this process too: the lease then ends after its time to live, and `fg` continues
-the command only if it is still held. If the lock is lost or this process is killed, everything that the command started
-ends (process_tree.py). What the command leaves running at its end is waited for (leftovers.py).
+The command gets its own process group. This process forwards signals to it, hands it the terminal, and returns its exit
+code. Ctrl-Z stops this process too, so the lease is no longer renewed and expires after its TTL; `fg` resumes the
+command only if the lock is still held. If the lock is lost or this process is killed, the command and all its
+descendants are terminated (process_tree.py). leftovers.py handles processes that outlive the command.
 """
 
 import errno
@@ -37,7 +37,10 @@ class Outcome(NamedTuple):
 
     code: int
     stopped_by: int = 0
-    """The signal that this process got before the command had succeeded, or 0. No exit code can tell that."""
+    """The stop signal that this process received before the command had succeeded, or 0.
+
+    The exit code cannot tell this, because many programs exit with 0 when they are stopped.
+    """
 
 
 def run_while_held(
@@ -51,13 +54,15 @@ def run_while_held(
     *,
     is_work: bool = False,
 ) -> Outcome:
-    """Runs the command, and returns when it has ended with all that `rules` do not let it leave behind.
+    """Runs the command, and returns when it has exited, as have all its descendants that `rules` do not let stay.
 
-    When `lost` is set, everything that the command started gets SIGTERM, and SIGKILL after the grace; the code is
-    FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it is not over in time.
-    `is_valid` says whether the lease surely lasts; a command that was stopped is not continued before that. The numbers
-    of the signals that stop this process are added to `received`. With `is_work`, Ctrl-C is one of them also if the
-    command has the terminal and catches it.
+    When `lost` is set, the command and its descendants get SIGTERM, and SIGKILL after the grace period; the exit code
+    is then FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it does not exit in
+    time.
+
+    `is_valid` says whether the lease is certainly still valid; a suspended command is not resumed until it is. The
+    numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C counts as a
+    stop signal even if only the command gets it from the terminal, and catches it.
     """
     received = [] if received is None else received
     if not hasattr(os, "killpg"):
@@ -67,7 +72,8 @@ def run_while_held(
         code = child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
         return Outcome(code, received[0] if received else 0)
     mark, target = os.urandom(8).hex(), Target(received)
-    # The handlers come first: otherwise a Ctrl-C in between could end only this process, and the command would run on.
+    # Install the handlers before starting the command. Otherwise a Ctrl-C in between could end only this process, and
+    # the command would keep running.
     with handled(FORWARDED, target.forward), watchdog(mark, rules.orphan_grace_seconds) as tell_group:
         child = start(command, {**environment, process_tree.MARK_VARIABLE: process_tree.with_mark(mark)})
         if isinstance(child, int):
@@ -96,12 +102,13 @@ def run_while_held(
             finally:
                 had_terminal = terminal.take_back(group)
                 typed = terminal.stop_listening()
-            # Ctrl-C reached only the group of the command.
+            # While the command had the terminal, Ctrl-C went only to its process group and not to this process. So
+            # infer it from the command's exit code, or from the listener process.
             is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
             is_interrupted = is_interrupted and signal.SIGINT not in received
             if typed or is_interrupted:
                 received.append(typed or signal.SIGINT)
-                target.forwarded.append(Sent.now(received[-1]))  # by the terminal, at a time that is not known
+                target.forwarded.append(Sent.now(received[-1]))  # the terminal sent it; the real time is unknown
             stopped_by = received[-1] if received else 0
             leftovers = Leftovers(group, mark, rules, target.forwarded, lost)
             if lost.is_set():
@@ -117,8 +124,10 @@ def run_while_held(
             was_lost = lost.is_set()
             target.clear()
         if is_interrupted:
-            os.killpg(os.getpgrp(), signal.SIGINT)  # otherwise a script that waits for this process would go on
-    # A later signal counts unless the work had succeeded: a service manager may have signalled the command first.
+            # Pass Ctrl-C on, or a script that waits for this process would continue.
+            os.killpg(os.getpgrp(), signal.SIGINT)
+    # A signal that arrived after the command's exit also counts, unless the work had already succeeded. A service
+    # manager may have signalled the command before this process.
     if received and (code or rules.leftovers == WAIT):
         stopped_by = received[-1]
     if was_lost or (time_limit is not None and time_limit.was_exceeded):
@@ -127,7 +136,7 @@ def run_while_held(
 
 
 def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event, lost: threading.Event) -> None:
-    """Waits for the notice, then for the end of the command and of all that it started."""
+    """Enforces a time limit, in a thread: SIGTERM at the notice, then SIGKILL for all that have not exited in time."""
     limit.notice.wait(limit.run_seconds)
     if not ended.is_set() and not lost.is_set():
         limit.announced = Sent.now(signal.SIGTERM)
@@ -140,15 +149,18 @@ def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event,
 def wait(
     child: "subprocess.Popen[bytes]", terminal: "Terminal", is_decided: Callable[[], bool], lost: threading.Event
 ) -> int:
-    """Waits for the end of the command.
+    """Waits until the command exits, and returns its exit code, or the negated number of the signal that killed it.
 
-    When it stops, this process stops as well, so that the shell sees a stopped job.
+    When the command is suspended, this process suspends itself too, so that the shell sees a stopped job. After `fg` or
+    `bg`, it waits until `is_decided` says that the lease is known to be valid or lost, and resumes the command only if
+    it is valid.
     """
     while True:
         _, status = os.waitpid(child.pid, os.WUNTRACED)
         if not os.WIFSTOPPED(status):
             child.returncode = os.waitstatus_to_exitcode(status)
             return child.returncode
+        # A command that was suspended only for using the terminal is given the terminal, if possible, and resumed.
         wants_terminal = os.WSTOPSIG(status) in (signal.SIGTTIN, signal.SIGTTOU)
         if not (wants_terminal and terminal.give(child.pid)):
             terminal.take_back(child.pid)
@@ -161,9 +173,9 @@ def wait(
 
 
 def stop_this_job() -> None:
-    """Stops this process and the others of its job, until `fg` or `bg`.
+    """Suspends this process and the rest of its shell job until `fg` or `bg`.
 
-    Without a shell with job control, nothing stops.
+    This has no effect without a shell that does job control.
     """
     before = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
     os.killpg(os.getpgrp(), signal.SIGTSTP)
@@ -171,18 +183,22 @@ def stop_this_job() -> None:
 
 
 class Target:
-    """The process group that gets the signals of this process. What arrives before it exists is sent later."""
+    """Forwards this process's signals to the command's process group.
+
+    Signals that arrive before the group exists are sent as soon as it does.
+    """
 
     def __init__(self, received: list[int]) -> None:
         self._group = 0
         self._early: list[int] = []
         self._received = received
         self.forwarded: list[Sent] = []
-        """The signals that stop this process, as the group got them."""
+        """The stop signals that were sent to the group, in order."""
 
     def set(self, group: int) -> None:
         self._group = group
-        for number in {*self._early, *self._received}:  # `received` also has those from before `forward` was in use
+        # `received` includes signals from before `forward` was installed.
+        for number in {*self._early, *self._received}:
             self._send(number)
 
     def clear(self) -> None:
@@ -204,9 +220,9 @@ class Target:
 
 @contextmanager
 def watchdog(mark: str, grace_seconds: float) -> Iterator[Callable[[int], None]]:
-    """A process that ends the command if this one is killed.
+    """Runs a watchdog process, which terminates the command if this process is killed.
 
-    Yields a function that takes the command's process group.
+    Yields a function that tells the watchdog the command's process group.
     """
     words = [sys.executable, "-I", "-S", process_tree.__file__, mark, str(grace_seconds)]
     process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True)
@@ -228,7 +244,7 @@ def write(pipe: int, data: bytes) -> None:
 
 
 class Terminal:
-    """The controlling terminal, if there is one. Only the foreground job may give it away."""
+    """The controlling terminal, if there is one. Only the foreground job may hand it to another process group."""
 
     def __init__(self) -> None:
         try:
@@ -238,14 +254,17 @@ class Terminal:
         self._listener: subprocess.Popen[bytes] | None = None
 
     def listen_in(self, group: int) -> None:
-        """Adds an idle process to `group`. Ctrl-C reaches only the foreground group, and ends that process."""
+        """Adds an idle `cat` process to `group`, to detect Ctrl-C even if the command catches it.
+
+        The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it.
+        """
         if self._file >= 0:
             with suppress(OSError):  # there is no cat, or the command has left its group
                 nowhere = subprocess.DEVNULL
                 self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
 
     def stop_listening(self) -> int:
-        """Returns the signal of the keyboard that has reached the group since `listen_in`, or 0."""
+        """Ends the listener. Returns SIGINT or SIGQUIT if the group has received it since `listen_in`, otherwise 0."""
         if self._listener is None:
             return 0
         with self._listener as listener:
@@ -261,7 +280,7 @@ class Terminal:
         return self._move(group, os.getpgrp())
 
     def _move(self, source: int, target: int) -> bool:
-        # Without this block, a process in the background would be stopped by tcsetpgrp.
+        # Block SIGTTOU, with which tcsetpgrp would otherwise suspend a background process.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
             foreground = os.tcgetpgrp(self._file) if self._file >= 0 else None
@@ -285,7 +304,8 @@ def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess
     """Starts the command. Returns the child, or the exit code that a shell gives if it cannot be run."""
 
     def run(words: Sequence[str]) -> "subprocess.Popen[bytes]":
-        # With the files that the shell has opened for it, as in `diff <(one) <(two)`. Python's own are never inherited.
+        # The command inherits the descriptors that the shell has opened for it, as in `diff <(one) <(two)`. Descriptors
+        # that Python opens are not inheritable, so they do not leak.
         return subprocess.Popen(words, env={**os.environ, **environment}, process_group=0, close_fds=False)
 
     try:
@@ -297,32 +317,34 @@ def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess
     except OSError as error:
         if error.errno != errno.ENOEXEC or not os.path.exists("/bin/sh"):
             raise
-        # It is a script without #!, which a shell runs, too.
+        # The file is a script without a #! line. Run it with sh, as a shell would.
         return run(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]])
 
 
 ENVIRONMENT_BYTES_MAX = 100_000
-"""Linux refuses to start a command with a longer variable."""
+"""The longest value that is passed in an environment variable. Linux refuses to start a command above 128 KiB."""
 
 
 @contextmanager
 def data_variables(name: str, data: bytes) -> Iterator[dict[str, str]]:
-    """Data for a command: the variable `name` has it if it fits, and `name`_FILE is the path of a file that always has
-    it.
+    """Yields environment variables that pass `data` to a command.
+
+    `name`_FILE is the path of a temporary file with the data. `name` has the data itself, unless the data is too long
+    or contains a zero byte.
     """
     with tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder:
         path = os.path.join(folder, "data")
-        with open(path, "wb") as file:  # closed again: on Windows, nobody else could open it
+        with open(path, "wb") as file:  # close the file before the command starts, or on Windows it could not open it
             file.write(data)
         is_small = len(data) <= ENVIRONMENT_BYTES_MAX and b"\0" not in data
         yield {f"{name}_FILE": path, **({name: os.fsdecode(data)} if is_small else {})}
 
 
 def is_runnable(command: Sequence[str]) -> int:
-    """Returns OK, or the exit code that a shell gives if there is no such command, after a line on stderr.
+    """Returns OK (0) if the command can be run. Otherwise prints why not, and returns the exit code a shell would give.
 
-    A worker looks before it claims something that it could not work on. Raises OSError if it cannot write temporary
-    files.
+    A worker calls this first, so that it does not claim work that it cannot do. Raises OSError if temporary files
+    cannot be written.
     """
     tempfile.gettempdir()
     path = shutil.which(command[0])
@@ -355,12 +377,13 @@ def interpreter_of(path: str) -> str:
 
 
 def hold_until_signal(call: Call, document: Mapping[str, object], text: str, lost: threading.Event, what: str) -> None:
-    """Prints what is held, in JSON or as text, and returns on Ctrl-C, on SIGTERM (signals_as_exceptions) or when `lost`
-    is set.
+    """Prints what is held, then blocks until Ctrl-C, SIGTERM (see `signals_as_exceptions`) or until `lost` is set.
 
-    `what` names it for people, as "lock merge". From the first byte of output on, a signal is a normal end.
+    `document` is printed for JSON output, otherwise `text`. `what` names the held thing in messages, as in "lock
+    merge". Once the output has begun, a signal is a normal way to end.
     """
-    # An own event: the exception of a signal handler in the middle of `wait` can leave the event locked.
+    # Wait on a private event instead of `lost`: an exception that a signal handler raises inside `wait` can leave the
+    # event's internal lock held.
     over = threading.Event()
 
     def end_when_lost() -> None:
@@ -373,6 +396,6 @@ def hold_until_signal(call: Call, document: Mapping[str, object], text: str, los
             write_message("", f"holding {what} until Ctrl-C; to run a command meanwhile, write it after --")
         threading.Thread(target=end_when_lost, daemon=True).start()
         while not over.wait(1.0):
-            pass  # on Windows, Ctrl-C does not interrupt the waiting itself
+            pass  # poll, because on Windows Ctrl-C does not interrupt the wait
     except KeyboardInterrupt:
         pass

@@ -1,6 +1,7 @@
-"""Waits for a command while a lock or the like is held, on Windows, which has neither process groups nor SIGTERM.
+"""The Windows variant of held_command.py's waiting. Windows has neither process groups nor SIGTERM.
 
-Ctrl-C reaches the command by itself, because it has the same console. If this process is killed, the command runs on.
+Ctrl-C reaches the command directly, because it shares the console. If this process is killed, the command keeps
+running.
 """
 
 import signal
@@ -18,9 +19,9 @@ ENDED_BY_CTRL_C = 0xC000013A  # STATUS_CONTROL_C_EXIT
 def wait_while_held(
     child: "subprocess.Popen[bytes]", lost: threading.Event, limit: TimeLimit | None, received: list[int]
 ) -> int:
-    """Returns the exit code of the command.
+    """Waits for the command, and returns its exit code.
 
-    When `lost` is set or its time is over, it is ended, and the result is FAILED.
+    If `lost` is set or the time limit runs out, the command is killed, and the result is FAILED.
     """
     before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
     notice_at = float("inf") if limit is None or limit.run_seconds is None else monotonic() + limit.run_seconds
@@ -47,10 +48,10 @@ def wait_while_held(
 
 
 def end(child: "subprocess.Popen[bytes]") -> None:
-    """Ends the command with what it has started."""
+    """Kills the command and its descendants."""
     try:
         subprocess.run(["taskkill", "/F", "/T", "/PID", str(child.pid)], capture_output=True, check=False)
     except FileNotFoundError:
-        pass  # only the command itself can be ended
+        pass  # without taskkill, only the command itself can be killed
     child.terminate()
     child.wait()

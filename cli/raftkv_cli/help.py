@@ -13,7 +13,7 @@ from raftkv_cli.verbs import VERBS
 
 WIDTH_MIN, WIDTH_MAX = 60, 100
 LEFT_WIDTH_MAX = 30
-"""After a longer option, its text begins on the next line."""
+"""If an option's name is longer than this, its description begins on the next line."""
 EXIT_CODES = (
     ("0", "ok"),
     ("1", "refused or failed"),
@@ -25,7 +25,7 @@ EXIT_CODES = (
 
 
 def width() -> int:
-    """The width of the terminal, or COLUMNS. 80 into a pipe, which often leads to a pager."""
+    """Returns the width of the help: that of the terminal or COLUMNS, or 80 for a pipe, which often feeds a pager."""
     return min(WIDTH_MAX, max(WIDTH_MIN, get_terminal_size((80, 24)).columns))
 
 
@@ -51,7 +51,8 @@ def overview() -> str:
 
 def verb_help(verb: Verb) -> str:
     """`raftkv VERB --help`."""
-    arguments = [argument for argument in verb.arguments if not argument.name[-1].isdigit()]  # NAME3 is one more NAME
+    # NAME3, NAME4 and so on are shown as "...".
+    arguments = [argument for argument in verb.arguments if not argument.name[-1].isdigit()]
     more = ["..."] if len(arguments) < len(verb.arguments) else []
     words = ["raftkv", verb.name, *map(argument_word, arguments), *more, "[OPTIONS]"]
     if verb.takes_command:
@@ -69,7 +70,7 @@ def verb_help(verb: Verb) -> str:
 
 
 def action_help(verb: Verb, name: str) -> str:
-    """`raftkv VERB ACTION --help`: what `raftkv VERB --help` says of this action."""
+    """Returns the text of `raftkv VERB ACTION --help`: the parts of the verb's help that concern this action."""
     actions, action = verb.actions, verb.actions[name]
     words = [*action.needs, *(f"[{argument}]" for argument in action.may_have), "[OPTIONS]"]
     command = ["--", "COMMAND", "[ARGUMENTS]"] if action.command else []
@@ -97,7 +98,10 @@ def page(sections: list[str], examples: Sequence[tuple[str, str]] = ()) -> str:
 
 
 def said_of(name: str, description: str, actions: Mapping[str, Action]) -> str:
-    """The sentences of a description that begin with the name of the action, each with those that belong to it."""
+    """Extracts the sentences about the action `name` from a verb's description.
+
+    They run from a sentence that begins with the action's name to the next one that begins with another action's name.
+    """
     found, is_about_it = [], False
     for sentence in re.split(r"(?<=[.;]) ", description.replace("\n", " ")):
         word = sentence.partition(" ")[0]
@@ -109,9 +113,9 @@ def said_of(name: str, description: str, actions: Mapping[str, Action]) -> str:
 
 
 def text_for(name: str, text: str, actions: Mapping[str, Action]) -> str:
-    """The parts of `submit, list: the one; claim: the other` that are for this action.
+    """Extracts the parts that apply to the action `name` from a help text such as `submit, list: A; claim: B`.
 
-    A part without a name is for all.
+    Leading parts without a label apply to all actions. The label `others` means all actions that were not named before.
     """
     named: set[str] = set()
     found: list[str] = []
@@ -123,7 +127,7 @@ def text_for(name: str, text: str, actions: Mapping[str, Action]) -> str:
             named |= names
             is_for_it, part = name in names or (names == {"others"} and name not in named), rest
             if is_for_it:
-                found.clear()  # what is said for all
+                found.clear()  # a text for this action replaces the general text
         if is_for_it:
             found.append(part)
     return "; ".join(found)

@@ -1,6 +1,4 @@
-"""What the verbs have in common that hold a lock, a claim or the like: they acquire it, run a command,
-and release it.
-"""
+"""Code shared by the verbs that acquire a lock, a claim or the like, run a command, and then release it."""
 
 import os
 import signal
@@ -70,7 +68,11 @@ def run_command(
     *,
     is_work: bool = False,
 ) -> Outcome:
-    """Runs the call's COMMAND as `run_while_held` does. The block of `signals` includes the report or release."""
+    """Runs the call's COMMAND with `run_while_held`.
+
+    The caller's `with` block of `signals` must also enclose the report or release that follows, so that a signal does
+    not cut it short.
+    """
     received = None
     if signals is not None:
         signals.defer()
@@ -82,16 +84,17 @@ def run_command(
 
 
 def say_given_back(call: Call, what: str, outcome: Outcome) -> None:
-    """After exit code 0, nothing else would show that the work is not done."""
+    """Says that the work was given back, if the command exited with 0 and would otherwise seem to have completed it."""
     if outcome.code == exit_codes.OK:
         name = signal.Signals(outcome.stopped_by).name
         write_message(call.verb, f"{what} was given back, because this worker got {name}")
 
 
 def lost_in_outage(what: str, outcome: Outcome, error: RaftKVError) -> Failed:
-    """The error of a worker whose report on `what` was repeated until its lease ended.
+    """Returns the error for a worker that retried reporting the outcome of `what` until its lease expired.
 
-    The exit code of the outage itself would say that nothing has happened, although COMMAND has run.
+    The outage's own error is not used, because its exit code would mean that nothing has happened, although COMMAND has
+    run.
     """
     is_done = outcome.code == exit_codes.OK and not outcome.stopped_by
     dropped = "COMMAND has succeeded, but its result was not stored" if is_done else "its end was not stored"
@@ -102,18 +105,18 @@ def lost_in_outage(what: str, outcome: Outcome, error: RaftKVError) -> Failed:
 
 
 class Holding(NamedTuple):
-    """What `raftkv lock`, `semaphore` or `elect` holds, and its words for that."""
+    """The common flow of `raftkv lock`, `semaphore` and `elect`, with the wording that differs between them."""
 
     variable: str
-    """The beginning of the names in the command's environment."""
+    """The prefix of the environment variables that the command gets, such as RAFTKV_LOCK."""
     subject: str
-    """As in "the lock was lost"."""
+    """What is held, as the subject of a message such as "the lock was lost"."""
     when_killed: str
-    """What happens after --ttl."""
+    """For the help of --ttl: what happens when the lease of a killed process expires."""
 
     @property
     def options(self) -> tuple[Option, ...]:
-        """Those that all three have."""
+        """The options that all three verbs have."""
         ttl = ttl_option(f"{self.when_killed} if this process is killed")
         return WAIT, CONFLICT, VERBOSE, ttl, grace_option(f"{self.subject} is lost"), LEFTOVERS, BREAK
 
@@ -126,7 +129,11 @@ class Holding(NamedTuple):
         release: Callable[[], None],
         describe: Callable[[], str],
     ) -> int | None:
-        """Returns the exit code. `what` names it for people, as "lock merge"; `describe` says what it waits for."""
+        """Acquires, runs the command or waits for a signal, and releases. Returns the exit code.
+
+        `what` names the held thing in messages, as in "lock merge". `describe` returns a text that says what the verb
+        is waiting for. Raises Failed if the hold was lost.
+        """
         name, code, was_lost = call.arguments["NAME"], None, False
         with StopSignals(call.verb) as signals:
             try:

@@ -1,7 +1,8 @@
-"""The checked lines of an import, and what is to be done with each.
+"""The validated lines of an import file, and the action to take for each.
 
-All lines are checked before the first write, and a pipe can be read only once. So they are kept in a temporary SQLite
-database. It finds duplicate keys in bounded memory, and the system deletes it however the process ends.
+All lines are checked before the first write, but a pipe can be read only once. So the lines are kept in a temporary
+SQLite database. The database finds duplicate keys in bounded memory, and the operating system deletes it however the
+process ends.
 """
 
 import sqlite3
@@ -31,11 +32,11 @@ class ImportFile:
         self._database = database
         self.count = 0
         self.internal_count = 0
-        """The keys with INTERNAL_PREFIXES, which are not kept."""
+        """The number of keys that were left out because they start with one of INTERNAL_PREFIXES."""
         self.has_revisions = False
 
     def read(self, progress: ProgressLine) -> None:
-        """Raises Failed at the first line that is not valid, and OSError."""
+        """Reads and checks the whole file. Raises Failed at the first invalid line, and OSError."""
         for number, text in read_lines(self._name):
             if not text.strip():
                 continue
@@ -48,18 +49,18 @@ class ImportFile:
             progress.show(f"reading: line {number}")
 
     def place(self, line: int) -> str:
-        """A line, for messages."""
+        """Returns "FILE: line N", for messages."""
         return f"{source(self._name)}: line {line}"
 
     def records(self) -> Iterator[Record]:
         return map(Record._make, self._database.execute("SELECT line, key, value, is_leased FROM records ORDER BY 1"))
 
     def note_actions(self, actions: Iterable[tuple[int, str]]) -> None:
-        """Keeps the action for each of these lines."""
+        """Records actions, given as pairs of line number and action."""
         self._database.executemany("INSERT INTO actions VALUES (?, ?)", actions)
 
     def actions(self) -> Iterator[tuple[str, Record]]:
-        """The noted actions with their keys."""
+        """Yields each recorded action with its record, in the order of the file."""
         query = "SELECT action, line, key, value, is_leased FROM actions JOIN records USING (line) ORDER BY line"
         return ((action, Record._make(fields)) for action, *fields in self._database.execute(query))
 
@@ -71,7 +72,8 @@ class ImportFile:
         if self._database.execute(insert, record).rowcount:
             self.count += 1
             return
-        # Exports of overlapping prefixes repeat lines. Of two different lines, as after a merge, neither is right.
+        # Identical lines are accepted, because exports of overlapping prefixes repeat them. Conflicting lines for one
+        # key, as after a merge, are refused, because neither can be preferred.
         query = "SELECT line, value, is_leased FROM records WHERE key = ?"
         line, value, is_leased = self._database.execute(query, (record.key,)).fetchone()
         if (value, is_leased) != (record.value, record.is_leased):

@@ -1,7 +1,7 @@
 """The requests of an import: reads, trial writes and writes, in batches that the cluster accepts.
 
-etcd does not tell its limits, and the rights of a user are known only to the cluster. So the cluster is asked: a batch
-that it refuses is halved until it fits, or until the line that causes the refusal is found.
+etcd does not report its limits, and only the cluster knows a user's permissions. So both are found by trial: a batch
+that the cluster refuses is halved until it fits, or until the line that causes the refusal is found.
 """
 
 from typing import TYPE_CHECKING, Callable, Iterable, Iterator, Sequence
@@ -24,14 +24,17 @@ if TYPE_CHECKING:
     from raftkv import Client
 
 BATCH_KEYS_MAX = 128  # the default limit of both raftkv and etcd
-BATCH_BYTES_MAX = 512 * KIB  # the writes of other clients wait for a batch
+BATCH_BYTES_MAX = 512 * KIB  # small, because other clients' writes wait while a batch is applied
 ATTEMPTS_MAX = 3
 
 Batch = Sequence[Record]
 
 
 class Target:
-    """The cluster that an import writes to. Its methods raise RaftKVError, with the line if one line is the cause."""
+    """The cluster that an import writes to.
+
+    Methods raise RaftKVError. If a single line is the cause, the message names it.
+    """
 
     def __init__(self, client: "Client", place: Callable[[int], str], lease_ttl_seconds: float) -> None:
         self._client = client
@@ -45,7 +48,7 @@ class Target:
         """The last line that is known to be written."""
 
     def batches(self, records: Iterable[Record]) -> Iterator[Batch]:
-        """A record that is larger than a batch is alone in one."""
+        """Groups the records into batches. A record above the size limit of a batch gets a batch of its own."""
         batch: list[Record] = []
         batch_bytes = 0
         for record in records:
@@ -58,7 +61,7 @@ class Target:
             yield batch
 
     def read(self, batch: Batch) -> dict[bytes, KeyValue | None]:
-        """What the cluster has for these keys."""
+        """Returns the stored entry for each key of the batch, or None for a key that does not exist."""
         found: dict[bytes, KeyValue | None] = {}
 
         def request(part: Batch) -> None:
@@ -68,23 +71,24 @@ class Target:
             responses = self._client.txn().then(*(Get(record.key) for record in part)).commit().responses
             for record, response in zip(part, responses, strict=True):
                 assert isinstance(response, RangeResult), "the answer to a Get"
-                # A member cuts an answer that is too large.
+                # A member truncates a response that is too large. Read such a key again on its own.
                 found[record.key] = self._client.get_kv(record.key) if response.more else next(iter(response.kvs), None)
 
         self._send(batch, request)
         return found
 
     def try_write(self, batch: Batch) -> None:
-        """Raises what `write` would raise for rights and sizes, and changes no key.
+        """Raises the permission and size errors that `write` would raise, without changing any key.
 
-        A cluster checks both branches of a transaction, so the puts are sent under a condition that never holds.
+        A cluster validates both branches of a transaction, so the puts are sent under a condition that is never true.
         """
 
         def request(part: Batch) -> None:
             value_bytes, record_bytes = self._accepted_value_bytes, self._accepted_record_bytes
             puts = []
             for record in part:
-                # The request goes into the log. So it has only the values that are larger than all before them.
+                # Even a trial goes into the Raft log. To keep it small, send a value only if it, or its record, is
+                # larger than all before it: smaller ones cannot exceed a size limit.
                 is_largest = len(record.value) > value_bytes or size(record) > record_bytes
                 value_bytes, record_bytes = max(value_bytes, len(record.value)), max(record_bytes, size(record))
                 puts.append(Put(record.key, record.value if is_largest else b""))
@@ -95,7 +99,8 @@ class Target:
 
     def write(self, batch: Batch) -> None:
         def request(part: Batch) -> None:
-            # One lease for all batches could expire during the import, or exceed the keys that a lease may have.
+            # Each batch gets its own lease. A single lease could expire during the import, or exceed the limit on keys
+            # per lease.
             is_leased = any(record.is_leased for record in part)
             lease = self._client.lease_grant(self._lease_ttl_seconds).id if is_leased else 0
             puts = (Put(record.key, record.value, lease=lease if record.is_leased else 0) for record in part)
@@ -106,6 +111,7 @@ class Target:
         self._send(batch, request)
 
     def _send(self, batch: Batch, request: Callable[[Batch], None]) -> None:
+        """Calls `request` with the batch. If the cluster refuses it for its size or a permission, sends each half."""
         if not batch:
             return
         try:
@@ -125,12 +131,17 @@ class Target:
 
 
 def send_until_answered(batch: Batch, request: Callable[[Batch], None]) -> None:
-    """Without a session, the client does not repeat a write whose answer is lost. These writes can be repeated."""
+    """Calls `request`, and retries if the outcome is unknown, up to ATTEMPTS_MAX attempts in all.
+
+    Without a session the client does not retry a write whose response is lost, but an import's writes are safe to
+    repeat.
+    """
     for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
             request(batch)
             return
         except RaftKVError as error:
+            # An earlier attempt may have been applied, even if this one certainly was not.
             error.may_have_happened |= attempt > 1
             if not isinstance(error, OutcomeUnknown) or attempt == ATTEMPTS_MAX:
                 raise

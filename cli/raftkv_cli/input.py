@@ -1,7 +1,7 @@
 """What the command line reads: files and standard input, as bytes or as text.
 
-Text is read as editors save it (raftkv/common/input_text.py). Everything has a maximum size, which only protects this
-process; the cluster checks the exact one.
+Text is decoded in the forms in which editors save it (raftkv/common/input_text.py). The size limits here only protect
+this process from huge input; the cluster enforces the real limits.
 """
 
 import sys

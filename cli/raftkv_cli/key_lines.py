@@ -14,9 +14,9 @@ from raftkv.wire.pools import GRANT_PREFIX, REQUEST_PREFIX
 from raftkv_cli.output import lease_name, named_bytes
 
 INTERNAL_PREFIXES = (IDEMPOTENCY_PREFIX, GRANT_PREFIX, REQUEST_PREFIX)
-"""These keys mirror sessions and pool requests, which a copy of the key does not bring along."""
+"""Keys with these prefixes reflect sessions and pool requests. Copying a key would not copy that state."""
 INCOMPLETE = "INCOMPLETE EXPORT"
-"""The last words of an export that has failed."""
+"""The marker that a failed export writes at the end of its output."""
 
 _REVISION_FIELDS = frozenset({"create_revision", "mod_revision", "version"})
 _FIELDS = _REVISION_FIELDS | {"key", "key_b64", "value", "value_b64", "lease", "lease_id"}
@@ -39,7 +39,7 @@ class Record(NamedTuple):
 
 
 def format_line(kv: KeyValue) -> bytes:
-    """The line of a key, with its line end."""
+    """Returns the export line of a key, including the newline."""
     document = named_bytes("key", kv.key) | named_bytes("value", kv.value)
     if kv.lease:
         document["lease_id"] = lease_name(kv.lease)
@@ -47,7 +47,10 @@ def format_line(kv: KeyValue) -> bytes:
 
 
 def parse_line(number: int, text: str) -> tuple[Record, bool]:
-    """The key of a line, and whether the line has revisions. Raises ValueError with the cause, which has no value."""
+    """Parses a line. Returns its record, and whether the line has revision fields.
+
+    Raises ValueError, whose message never contains the key's value.
+    """
     fields = _object(text)
     if "kvs" in fields or _is_of_etcdctl(fields):
         raise ValueError(
@@ -102,7 +105,10 @@ def _object(text: str) -> dict[str, Any]:
 
 
 def _is_of_etcdctl(fields: dict[str, Any]) -> bool:
-    """etcdctl has the same names as `raftkv get -o json`, but omits a lease of 0, and never has `lease_id`."""
+    """Whether the fields come from etcdctl's JSON rather than from `raftkv get -o json`.
+
+    Both use the same field names, but etcdctl omits a lease of 0 and never writes `lease_id`.
+    """
     return fields.keys() >= _REVISION_FIELDS and fields.get("lease") != 0 and "lease_id" not in fields
 
 

@@ -1,7 +1,8 @@
-"""The processes that a command has left running at its end. What is held is given up only after they have ended.
+"""Handles leftovers: the processes that are still running when a command exits.
 
-A shell ends at once at SIGTERM, while the program that it has started may still write its checkpoint. So the end of the
-command is not the end of its work. Only a command that has succeeded by itself may leave a daemon behind.
+The lock or claim is released only after they have exited. A shell exits at once on SIGTERM, while the program that it
+started may still be writing a checkpoint, so the command's exit is not the end of its work. By default, only a command
+that has succeeded without being stopped may leave a daemon behind.
 """
 
 import os
@@ -24,17 +25,20 @@ class Rules(NamedTuple):
     """How the processes of a command are ended."""
 
     grace_seconds: float
-    """Between SIGTERM and SIGKILL."""
+    """The time between SIGTERM and SIGKILL."""
     is_grace_given: bool = False
-    """The user has chosen that time. Only then it also limits leftovers after a signal to this process."""
+    """Whether the user gave --grace. Only then does it also limit leftovers after this process's first stop signal."""
     leftovers: str = ""
-    """KEEP, END or WAIT, after a command that has ended by itself. Empty: KEEP after a success, otherwise END."""
+    """What to do after the command exits by itself: KEEP, END or WAIT. Empty means KEEP after success, else END."""
     ttl_seconds: float = NEVER
     verb: str = ""
 
     @property
     def orphan_grace_seconds(self) -> float:
-        """The grace after this process was killed. Its lease then lasts for about two thirds of its time to live."""
+        """The grace period if this process is killed.
+
+        It must end before the lease, which has about 2/3 of its TTL left.
+        """
         return min(self.grace_seconds, self.ttl_seconds / 2)
 
 
@@ -53,16 +57,20 @@ def read_processes(pids: Sequence[int]) -> Iterator[Process]:
     for pid in pids:
         with suppress(OSError):  # it has ended, or there is no /proc
             fields = process_tree.status(pid)
+            # Counted from the state, these fields of /proc/PID/stat are ppid, pgrp, starttime and sigignore.
             yield Process(pid, *(int(fields[place]) for place in (1, 2, 19, 30)))
 
 
 class Sent(NamedTuple):
-    """A signal to the command's group, and the processes of the machine that existed just before it."""
+    """A signal sent to the command's process group, with the pids that existed on the machine just before."""
 
     number: int
     pids: frozenset[int]
     ticks: int
-    """By the clock of `Process.started_ticks`. It tells a later process with the same pid, but is too coarse alone."""
+    """When the signal was sent, on the clock of `Process.started_ticks`.
+
+    The time detects a pid that was reused later. It is too coarse to be used without `pids`.
+    """
 
     @classmethod
     def now(cls, number: int) -> "Sent":
@@ -75,7 +83,10 @@ class Sent(NamedTuple):
 
 
 class Leftovers:
-    """Those of one command. `forwarded` has the signals that stop this process, and grows when another one arrives."""
+    """The leftovers of one command. Each `after_...` method handles one way in which the command can have ended.
+
+    `forwarded` lists the stop signals that were forwarded to the command, and grows when another one arrives.
+    """
 
     def __init__(self, group: int, mark: str, rules: Rules, forwarded: Sequence[Sent], lost: threading.Event) -> None:
         self._group = group
@@ -84,11 +95,11 @@ class Leftovers:
         self._forwarded = forwarded
         self._lost = lost
         self._sent: Sent | None = None
-        """The signal that has told the command's group to end."""
+        """The signal with which the command's process group was told to stop."""
         self._told: set[int] = set()
 
     def after_own_end(self, code: int) -> None:
-        """Nobody has told the command to end."""
+        """The command exited without being told to. Keeps, ends or awaits the leftovers, as the rules say."""
         choice = self._rules.leftovers or (END if code else KEEP)
         if choice == END:
             if process_tree.send(self._group, self._mark, signal.SIGTERM):
@@ -98,30 +109,35 @@ class Leftovers:
             self._wait(NEVER)
 
     def after_signal(self, sent: Sent) -> None:
-        """The command's group got the signal that stops this process. By default they have as long as the command."""
+        """The command was forwarded a stop signal. Waits for the leftovers, without a limit unless --grace is given."""
         self._sent = sent
         self._wait(self._rules.grace_seconds if self._rules.is_grace_given else NEVER)
 
     def after_notice(self, sent: Sent) -> None:
-        """The command's group got the SIGTERM of a time limit, whose thread kills them when the time is over."""
+        """The command got SIGTERM from a time limit. Only waits: the limit's thread kills the leftovers in time."""
         self._sent = sent
         self._wait(NEVER)
 
     def after_loss(self) -> None:
-        """The thread that waits for the loss ends them."""
+        """The lock was lost. Only waits: the thread that watches for the loss terminates the leftovers."""
         self._wait(NEVER)
 
     def _wait(self, seconds: float) -> None:
-        """Returns when all have ended. Kills them after `seconds`, or when the grace after a second signal is over."""
+        """Waits until all leftovers have exited.
+
+        Kills them after `seconds`, or a grace period after a second signal.
+        """
         began, seen = time.monotonic(), len(self._forwarded)
         kill_at, is_killed, is_said = began + seconds, False, False
         known: list[int] = []
         while pids := process_tree.remaining(self._group, self._mark, known):
+            # Another stop signal has arrived. It ends the wait if the leftovers are already being killed. Otherwise it
+            # can start the grace period.
             if len(self._forwarded) > seen:
                 seen, known = len(self._forwarded), []
                 if is_killed or self._lost.is_set():
                     process_tree.send(self._group, self._mark, signal.SIGKILL)
-                    return  # they may hang in the kernel, or belong to another user
+                    return  # do not wait any longer: they may hang in the kernel, or belong to another user
                 self._sent, self._told = self._forwarded[-1], set()
                 if seen > 1 or self._rules.is_grace_given:
                     kill_at = min(kill_at, time.monotonic() + self._rules.grace_seconds)
@@ -129,7 +145,7 @@ class Leftovers:
                 self._tell_orphans(pids, self._sent)
             known = pids
             if time.monotonic() >= kill_at:
-                # A killed process can take seconds to free its memory, so the waiting goes on.
+                # Keep waiting after SIGKILL, because a killed process can take seconds to free its memory.
                 is_killed = process_tree.send(self._group, self._mark, signal.SIGKILL)
             elif not is_said and time.monotonic() >= began + SILENT_SECONDS:
                 is_said = True
@@ -138,15 +154,15 @@ class Leftovers:
             time.sleep(process_tree.POLL_SECONDS)
 
     def _tell_orphans(self, pids: Sequence[int], sent: Sent) -> None:
-        """SIGTERM to those that the signal has missed, and that have no parent left to pass it on.
+        """Sends SIGTERM to the processes that missed the signal `sent` and have no parent left to pass it on.
 
-        The others are left alone: a second signal could end a program in the middle of what it does about the first.
-        So are all that were started after the signal: they may be what writes the checkpoint.
+        Processes that did get the signal are left alone, because a second one could interrupt their handling of the
+        first. So are processes that started after the signal, because they may be writing the checkpoint.
         """
         untold = [each for each in read_processes(pids) if sent.is_after_start_of(each) and each.pid not in self._told]
         orphans = [each for each in untold if each.parent not in pids and self._was_missed(each, sent.number)]
         groups = {each.group for each in orphans} - {self._group}
-        # Parents come first: a script whose program has ended would go on with its next line.
+        # Signal parents before their children. Otherwise a script could see its child exit and run its next line.
         chosen = sorted((each.started_ticks, each.pid) for each in untold if each in orphans or each.group in groups)
         self._told.update(pid for _, pid in chosen)
         for pid in [pid for _, pid in chosen if not process_tree.is_told_by_leader(pid)]:
@@ -155,6 +171,6 @@ class Leftovers:
                 os.kill(pid, signal.SIGCONT)
 
     def _was_missed(self, process: Process, number: int) -> bool:
-        # What a script starts with & ignores Ctrl-C, and what it starts with nohup ignores SIGHUP.
+        # A process that a script starts with & ignores SIGINT, and one that it starts with nohup ignores SIGHUP.
         is_ignored = bool(process.ignored_signals >> (number - 1) & 1)
         return is_ignored or process.group != self._group

@@ -26,7 +26,7 @@ from raftkv_cli.spec import Failed
 LAYOUT_FILE = "cluster.json"
 HOST = "127.0.0.1"
 FREE_PORTS = 61_000, 65_536
-"""Above those that Linux gives to programs that ask for any port, or connect."""
+"""A range above Linux's ephemeral ports, which the kernel assigns to outgoing connections and to binds to port 0."""
 LOG_TAIL_LINES = 12
 LOG_TAIL_BYTES = 16 * 1024
 GRACE_SECONDS = 10.0
@@ -106,8 +106,8 @@ def consecutive_ports(first_port: int, member_count: int) -> tuple[tuple[int, in
 def free_ports(member_count: int) -> tuple[tuple[int, int], ...]:
     """Returns unused ports. All sockets stay open until every port is chosen, so that the ports differ.
 
-    The kernel never chooses them by itself. Otherwise another program that asks for any free port could get one of them
-    before the member listens on it.
+    The ports come from outside the kernel's ephemeral range. Otherwise a program that asks for any free port could be
+    given one of them before the member listens on it.
     """
     sockets: list[socket.socket] = []
     while len(sockets) < 2 * member_count:
@@ -123,9 +123,10 @@ def free_ports(member_count: int) -> tuple[tuple[int, int], ...]:
 
 
 def listen_for_clients(layout: Layout) -> dict[str, socket.socket]:
-    """Opens the client ports for the members, by their names. So clients wait for a member that is still starting.
+    """Opens the client port of each member, and returns the listening sockets by member name.
 
-    Raises Failed if a port is in use, also one for peers. The member itself would report that only in its log.
+    Clients then wait for a member that is still starting, instead of being refused. Raises Failed if a client or peer
+    port is in use, which the member itself would report only in its log.
     """
     listening: dict[str, socket.socket] = {}
     for place in layout.places:
@@ -199,7 +200,7 @@ class LocalCluster:
             self.start_member(name, listening.get(name))
 
     def start_member(self, name: str, listening: socket.socket | None = None) -> MemberProcess:
-        """Starts one member with its existing data, if any. It takes over its client port if that is `listening`."""
+        """Starts one member with its existing data, if any. It inherits `listening`, if given, as its client socket."""
         member = self.members[name]
         assert not member.running, f"{name} is already running"
         member.place.data_dir.mkdir(parents=True, exist_ok=True)
@@ -218,14 +219,14 @@ class LocalCluster:
                 pass_fds=descriptors,
             )
         if listening is not None:
-            listening.close()  # when the member ends, clients are refused
+            listening.close()  # keep no copy of the socket, so that clients are refused once the member exits
         member.expected_to_run = True
         return member
 
     def serve_command(self, place: MemberPlace) -> list[str]:
         initial_cluster = ",".join(f"{other.name}={other.peer}" for other in self.layout.places)
         return [
-            *(sys.executable, "-P", "-m", "raftkv_cli", "serve"),  # -P: not the raftkv of the working directory
+            *(sys.executable, "-P", "-m", "raftkv_cli", "serve"),  # -P: do not import from the working directory
             *("--name", place.name),
             *("--data-dir", str(place.data_dir)),
             *("--listen", place.client),
@@ -283,7 +284,7 @@ class LocalCluster:
             member.expected_to_run = False
             assert member.process is not None
             member.process.send_signal(signal.SIGTERM)
-            member.process.send_signal(signal.SIGCONT)  # after a SIGSTOP it handles SIGTERM only then
+            member.process.send_signal(signal.SIGCONT)  # a suspended member handles SIGTERM only after SIGCONT
         deadline = time.monotonic() + grace_seconds
         for member in running:
             assert member.process is not None

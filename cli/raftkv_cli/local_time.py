@@ -1,7 +1,7 @@
-"""Local times that people type, such as 23:30, on days on which the clocks change, too.
+"""Parses local times such as 23:30, including on days when daylight saving time begins or ends.
 
-If the clocks skip a time, the same moment as without the change is meant: 02:30 is 03:30 then. If they show a time
-twice, it is the first one that has not passed.
+A time that the clocks skip means the moment it would have been without the change, so 02:30 becomes 03:30. A time that
+occurs twice means its first occurrence that has not passed yet.
 """
 
 from time import time
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
 
 def local_time(text: str, now: float | None = None) -> float:
-    """Converts HH:MM, which is the next such time, or a date and time as in ISO 8601, to seconds since 1970.
+    """Converts HH:MM (its next occurrence) or an ISO 8601 date and time to a Unix time.
 
-    A time zone in the text counts. Raises ValueError.
+    A time zone in the text is honoured. Raises ValueError if the text is invalid or the time has passed.
     """
     from datetime import datetime, timedelta
 
@@ -36,13 +36,13 @@ def local_time(text: str, now: float | None = None) -> float:
 
 
 def _moments(wanted: "datetime", here: "datetime") -> list[float]:
-    """When the clocks show this time: twice if they are put back."""
+    """Returns the Unix times at which the local clock shows `wanted`: two of them when the clocks are put back."""
     from datetime import datetime
 
     if wanted.tzinfo is not None:
         return [wanted.timestamp()]
     moments = [wanted.replace(fold=fold).timestamp() for fold in (0, 1)]
     shown = [moment for moment in moments if datetime.fromtimestamp(moment) == wanted]  # noqa: DTZ006
-    if not shown and wanted > here:  # in a skipped hour, `fold=0` goes on counting without the change
+    if not shown and wanted > here:  # the time is skipped; `fold=0` interprets it with the offset before the change
         return moments[:1]
     return shown

@@ -38,7 +38,7 @@ class Plan(NamedTuple):
     call: Call | None
     text: str = ""
     code: int = exit_codes.OK
-    """After the text."""
+    """The exit code after printing `text`."""
 
 
 def entry() -> int:
@@ -51,15 +51,15 @@ def entry() -> int:
     if is_interruptible:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         if code == exit_codes.INTERRUPTED and os.name == "posix" and (os.isatty(0) or os.isatty(2)):
-            # A shell ends its loop or script at Ctrl-C only if the signal has ended the command that it waits for.
+            # On Ctrl-C, a shell aborts its loop or script only if the child was killed by SIGINT, not if it exited.
             signal.raise_signal(signal.SIGINT)
     return code
 
 
 def open_closed_outputs() -> None:
-    """Discards what is printed if stdout or stderr was closed at the start, as some cron jobs and supervisors do.
+    """Opens /dev/null as stdout or stderr if either was closed at the start, as some cron jobs and supervisors do.
 
-    Otherwise files and connections would get their numbers.
+    Otherwise a file or connection could get descriptor 1 or 2, and would receive the output.
     """
     for number, name in ((1, "stdout"), (2, "stderr")):
         if getattr(sys, name) is None:
@@ -105,7 +105,7 @@ def main(argv: Sequence[str]) -> int:
         return print_refusal(name, error, writes, call)
     except OSError as error:
         return exit_os_error(name, error)
-    except UnicodeEncodeError:  # before a request is sent: keys and values are bytes, everything else must be text
+    except UnicodeEncodeError:  # raised before a request is sent: only keys and values may be arbitrary bytes
         problem = f"an argument or variable is not text in {sys.getfilesystemencoding()}, the encoding of the locale"
         return print_error(name, problem, exit_codes.USAGE)
     except MemoryError:
@@ -121,9 +121,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 def with_verb(before: ParsedArgs) -> ParsedArgs:
-    """Replaces the first words of a command line of another tool by the verb that means the same.
+    """Translates a command of another tool, such as `endpoint status`, to the equivalent verb (habits.py).
 
-    Verbs can be in capitals.
+    It also accepts a verb in capital letters.
     """
     if before.arguments and before.arguments[0].isupper():
         before = before._replace(arguments=[before.arguments[0].lower()])
@@ -137,7 +137,10 @@ def with_verb(before: ParsedArgs) -> ParsedArgs:
 
 
 def unknown_verb(name: str) -> UsageError:
-    """Names the verb to use. A verb that changes something is never a guess: it could be run without a second look."""
+    """Returns the error for an unknown verb, with advice on what to use instead.
+
+    Spelling suggestions name only read-only verbs, because a user may run a suggestion without checking it.
+    """
     from raftkv_cli.habits import INSTEAD, READERS
 
     if name in INSTEAD:
@@ -231,7 +234,8 @@ def error_text(error: RaftKVError, writes: bool) -> str:
     if error.code == "lease_not_found":
         import re
 
-        message = re.sub(r"-?\b\d+\b", lambda number: lease_name(int(number[0])), message)  # as all ids of leases here
+        # The command line shows lease ids in hexadecimal.
+        message = re.sub(r"-?\b\d+\b", lambda number: lease_name(int(number[0])), message)
     text = f"{error.code}: {message}"
     if writes and error.may_have_happened and "may have happened" not in text:
         text += " (the write may have happened)"

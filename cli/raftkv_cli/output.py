@@ -22,18 +22,18 @@ STATE_COLOURS = {
     **dict.fromkeys(("failed", "timed_out", "unreachable", "unhealthy"), RED),
     **dict.fromkeys(("leader", "running", "succeeded", "healthy", "held"), GREEN),
 }
-"""Of cells below STATE_HEADINGS."""
+"""The colours of cells in the columns that STATE_HEADINGS names."""
 
 _pieces: list[bytes] | None = None
-"""What `at_once` has collected."""
+"""The output that `at_once` has buffered, or None outside its block."""
 
 
 @contextmanager
 def at_once() -> Iterator[None]:
-    """Writes what the block prints at its end, in one piece. It is also a decorator.
+    """Buffers what the block prints, and writes it in one piece at the end. Can also be used as a decorator.
 
-    In `raftkv status | grep -q n1`, grep ends at the first match. With the pipe closed before the last line is written,
-    the pipeline would fail now and then under `set -o pipefail`.
+    In `raftkv status | grep -q n1`, grep exits at the first match. If the output were written line by line, a later
+    line could hit the closed pipe, and the pipeline would sometimes fail under `set -o pipefail`.
     """
     global _pieces
     if _pieces is not None:
@@ -55,7 +55,7 @@ def write_bytes(data: bytes) -> None:
     sys.stdout.flush()
     stdout, left = sys.stdout.buffer, memoryview(data)
     while left:
-        # With PYTHONUNBUFFERED this is one system call, which a signal can end when a part is written.
+        # With PYTHONUNBUFFERED this is a single system call, which a signal can interrupt after a partial write.
         written = stdout.write(left)
         if written is None:
             raise BlockingIOError(errno.EAGAIN, "standard output is non-blocking and full")
@@ -83,8 +83,8 @@ def write_json(document: Any) -> None:
 def write_table(headings: Sequence[str], rows: Iterable[Sequence[object]], optional: Sequence[str] = ()) -> None:
     """Writes aligned columns, with two spaces between them. Without rows, only the headings.
 
-    Cells are escaped here, so pass the text as it is. On a terminal that is too narrow, the `optional` columns are left
-    out, the first one first, and then the widest cells are cut. Into a pipe or file, everything is written.
+    Cells are escaped here, so pass unescaped text. If the terminal is too narrow, the `optional` columns are dropped in
+    their order, and then the widest cells are truncated. Output to a pipe or file is never shortened.
     """
     cells = [[shortened(printable(str(cell))) for cell in row] for row in rows]
     assert all(len(row) == len(headings) for row in cells), "a cell for every heading"
@@ -109,7 +109,7 @@ def write_table(headings: Sequence[str], rows: Iterable[Sequence[object]], optio
 
 
 def coloured(text: str, style: str) -> str:
-    """The text with this style if standard output is a terminal that people did not set to NO_COLOR."""
+    """Applies an ANSI style to the text, unless stdout is not a terminal, NO_COLOR is set, or TERM is dumb."""
     if not style or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" or not terminal_width():
         return text
     word = text.rstrip()
@@ -121,9 +121,7 @@ def column_width(column: Sequence[str]) -> int:
 
 
 def display_width(text: str) -> int:
-    """The number of columns that printable text takes on a terminal: two for emoji and CJK,
-    none for combining marks.
-    """
+    """Returns the terminal columns that printable text takes. Emoji and CJK take two, and combining marks none."""
     if text.isascii():
         return len(text)
     from unicodedata import category, east_asian_width
@@ -134,7 +132,7 @@ def display_width(text: str) -> int:
 
 
 def padded(text: str, width: int) -> str:
-    """The text with this width on a terminal: with blanks after it, or cut."""
+    """Pads the text with spaces, or truncates it, to exactly `width` terminal columns."""
     if display_width(text) > width:
         while display_width(text) > width - 3:
             text = text[:-1]
@@ -143,7 +141,7 @@ def padded(text: str, width: int) -> str:
 
 
 def terminal_width() -> int:
-    """The number of columns of the terminal; 0 if standard output is none."""
+    """Returns the width of the terminal in columns, or 0 if stdout is not a terminal."""
     try:
         return os.get_terminal_size(sys.stdout.fileno()).columns
     except (OSError, ValueError):
@@ -151,17 +149,17 @@ def terminal_width() -> int:
 
 
 def is_terminal() -> bool:
-    """Whether somebody reads standard error now: then hints are welcome."""
+    """Whether stderr is a terminal, so that a person is likely to see hints."""
     return sys.stderr is not None and sys.stderr.isatty()
 
 
 def is_interactive() -> bool:
-    """Whether somebody also reads standard output, which is neither captured nor piped."""
+    """Whether both stderr and stdout are terminals, so that the output is neither captured nor piped."""
     return is_terminal() and sys.stdout is not None and sys.stdout.isatty()
 
 
 def write_message(verb: str, text: str) -> None:
-    """Writes one line on standard error. Whitespace is joined, and unprintable characters are escaped."""
+    """Writes one line on stderr. Runs of whitespace become one space, and unprintable characters are escaped."""
     line = printable(" ".join(text.split()))
     try:
         sys.stderr.write(f"raftkv {verb}: {line}\n" if verb else f"raftkv: {line}\n")
@@ -176,14 +174,14 @@ def readable(data: bytes) -> str:
 
 
 def clock(seconds: float) -> str:
-    """A Unix time, in the time zone of this machine."""
+    """Formats a Unix time in the local time zone."""
     from time import localtime, strftime
 
     return strftime("%Y-%m-%d %H:%M:%S", localtime(seconds))
 
 
 def shortened(text: str) -> str:
-    """The text of a cell on a terminal. Into a pipe or file, it is written whole."""
+    """Truncates a long cell if stdout is a terminal. For a pipe or file, returns the text unchanged."""
     if len(text) <= CELL_CHARACTERS_MAX or not terminal_width():
         return text
     return text[: CELL_CHARACTERS_MAX - 3] + "..."
@@ -213,5 +211,5 @@ def kv_document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, Any]:
         create_revision=kv.create_revision, mod_revision=kv.mod_revision, version=kv.version, lease=kv.lease
     )
     if kv.lease:
-        document["lease_id"] = lease_name(kv.lease)  # many programs round large numbers
+        document["lease_id"] = lease_name(kv.lease)  # many JSON parsers round a 64-bit number such as `lease`
     return document

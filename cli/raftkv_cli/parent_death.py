@@ -17,9 +17,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def environment() -> dict[str, str]:
-    """Returns variables for the child: the pid of this process, and the import path of raftkv, which may not be
-    installed.
-    """
+    """Returns variables for the child: this process's pid, and an import path in case raftkv is not installed."""
     roots = {str(Path(package.__file__ or "").parent.parent) for package in (raftkv, raftkv_cli)}
     path = os.pathsep.join([*sorted(roots), *filter(None, [os.environ.get("PYTHONPATH")])])
     return {VARIABLE: str(os.getpid()), "PYTHONPATH": path}

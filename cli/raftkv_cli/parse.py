@@ -1,8 +1,8 @@
 """Parses the command line. It does not use argparse, which alone takes a fifth of the time of a `raftkv get`.
 
-Global options can stand before or after the verb. `--name value` and `--name=value` are the same, and `--` ends the
-options. A word such as -5 is an argument, because no option looks like a number. The repetitions of a list or a map are
-merged. Of any other option, the last one counts.
+Global options can come before or after the verb. `--name value` and `--name=value` are the same, and `--` ends the
+options. A word such as -5 is an argument, because no option looks like a number. If an option whose value is a list or
+a map is repeated, the values are merged. For other options the last value wins, unless the `Option` says otherwise.
 """
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
@@ -38,9 +38,9 @@ GLOBAL_OPTIONS = (
 )
 HELP = Option("--help", "show this help", short="-h")
 ACTION_ARGUMENTS_MAX = 4
-"""No action takes more: more words after -- were meant as a command."""
+"""No action takes more arguments than this. If there are more, the words after -- were meant as a command."""
 NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID"})
-"""Arguments of actions. An empty one is usually an unset variable."""
+"""Arguments of actions that must not be empty. An empty value usually comes from an unset shell variable."""
 
 
 class ParsedArgs(NamedTuple):
@@ -95,7 +95,7 @@ def parse_args(
             value = converted(option.name, inline, option.convert)
             values[option.name] = [*values.get(option.name, ()), value] if option.repeats else value
             texts.setdefault(option.name, []).append(inline)
-    # Only now is the action known, which can stand behind its options.
+    # Merge repeated options last. Whether a value is a list can depend on the action, which may follow its options.
     for name, given in texts.items():
         if len(given) > 1 and (text := merged(table[name], given, arguments[0] if arguments else "")) is not None:
             values[name] = converted(name, text, table[name].convert)
@@ -103,7 +103,10 @@ def parse_args(
 
 
 def merged(option: Option, texts: Sequence[str], action: str) -> str | None:
-    """The one text that the repetitions of a list or a map stand for; None for other options. Raises UsageError."""
+    """Joins the values of a repeated list or map option into one text. Returns None for other options.
+
+    Raises UsageError if the values conflict.
+    """
     texts, separator = list(dict.fromkeys(texts)), option.separator(action)
     if option.if_repeated == "refuse" and len(texts) > 1:
         raise UsageError(f"{option.name} is given as {texts[0]!r} and as {texts[1]!r}: give only one")
@@ -115,7 +118,10 @@ def merged(option: Option, texts: Sequence[str], action: str) -> str | None:
 
 
 def entries(text: str, separator: str) -> dict[str, str]:
-    """The values of `a=1,b=2`, or of `ann:a=1,b=2;bob:a=3`, by their full names. The verb checks the form."""
+    """Splits `a=1,b=2` or `ann:a=1,b=2;bob:a=3` into values by full name, such as `ann:a`.
+
+    The verb checks the syntax.
+    """
     found = {}
     for group in split_list(text, ";") if separator == ";" else [text]:
         owner, colon, rest = group.partition(":") if separator == ";" else ("", "", group)
@@ -126,7 +132,7 @@ def entries(text: str, separator: str) -> dict[str, str]:
 
 
 def without_conflict(option: str, pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """The values by their names. Raises UsageError if a name has two different ones."""
+    """Converts the pairs to a dict. Raises UsageError if a name has two different values."""
     found: dict[str, str] = {}
     for name, value in pairs:
         if found.setdefault(name, value) != value:
@@ -182,7 +188,8 @@ def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option, st
     option = table.get(name_here(name, f"-{name}"))
     if option is None:
         advice = suggestion(f"-{name}", table)
-        raise UsageError(f"unknown option {name if advice else name[:2]}{advice}")  # -pSECRET is not repeated
+        # Do not echo a word such as -pSECRET.
+        raise UsageError(f"unknown option {name if advice else name[:2]}{advice}")
     return option, value if equals else None
 
 
@@ -225,7 +232,7 @@ def bind_action(call: Call, actions: Mapping[str, Action]) -> Action:
     if len(words) < len(action.needs):
         raise UsageError(f"{name} needs {action.needs[len(words)]}")
     if len(words) > len(wanted):
-        # Without the arguments, which can be a password.
+        # The message does not quote the arguments, because one of them can be a password.
         advice = " (write -- before a command)" if action.command else ""
         raise UsageError(
             f"{name} takes {' '.join(wanted) or 'no arguments'}, but {len(words)} arguments were given{advice}"
@@ -241,7 +248,7 @@ def bind_action(call: Call, actions: Mapping[str, Action]) -> Action:
 
 
 def options_of_others(action: Action, actions: Mapping[str, Action]) -> set[str]:
-    """The options of a verb that this action does not accept."""
+    """Returns the options that other actions of the verb accept, but this action does not."""
     return {option for other in actions.values() for option in other.options} - {*action.options}
 
 
@@ -256,7 +263,7 @@ def suggestion(word: str, known: Iterable[str]) -> str:
     """Returns `; did you mean X?`, or an empty text. Imports difflib late because only typing errors need it."""
     from difflib import get_close_matches
 
-    # Without their dashes: those make any two short options alike.
+    # Compare the names without their dashes, which would make any two short options look similar.
     names = {name.lstrip("-"): name for name in known}
     matches = get_close_matches(word.lstrip("-"), names, n=1, cutoff=0.6)
     return f"; did you mean {names[matches[0]]}?" if matches else ""

@@ -1,13 +1,12 @@
-"""Ends a command with everything that it started.
+"""Finds and terminates a command and all its descendants.
 
-The command leads a process group, and an environment variable marks it and all its descendants. The mark finds those
-that left the group, such as daemons. Where there is no /proc only the group is found. This file is also a program of
-its own, a watchdog that ends the command when the process that holds the lock is killed. It imports little, so that it
-starts fast:
+The command leads a process group, and its descendants inherit a mark in an environment variable. The mark finds
+processes that have left the group, such as daemons. Without /proc, only the group is found. This file is also a
+standalone watchdog, which terminates the command if the lock's holder is killed. It imports little, to start fast:
 
     python -I -S process_tree.py MARK GRACE_SECONDS
 
-Its standard input is a pipe from the holder, which writes the process group and, when it ends normally, DONE.
+The watchdog's stdin is a pipe from the holder, which writes the process group and, on a normal exit, DONE.
 """
 
 import os
@@ -22,14 +21,14 @@ DONE = b"."
 
 
 def all_pids() -> list[int]:
-    """Those of the machine. Empty where there is no /proc."""
+    """Returns the pids of all processes on the machine, or an empty list without /proc."""
     return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
 
 
 def find(group: int, mark: str, among: Sequence[int] = ()) -> Iterator[int]:
-    """The pids of the group and of all processes with the mark, without zombies and this process.
+    """Yields the pids of the processes that are in the group or have the mark, except zombies and this process.
 
-    With `among`, only those of these pids.
+    If `among` is not empty, only those pids are examined.
     """
     for name in map(str, among or all_pids()):
         if int(name) == os.getpid():
@@ -52,17 +51,20 @@ def status(pid: int | str) -> list[bytes]:
 
 
 def remaining(group: int, mark: str, known: list[int]) -> list[int]:
-    """Those that still run; empty only if there is none. While all of `known` run, no others are read."""
+    """Returns the pids of the command's processes that are still running. The list is empty only if none is.
+
+    While all pids in `known` are running, they are returned without a scan for others.
+    """
     if not os.path.isdir("/proc/self"):
         return [group] if send(group, mark, 0) else []
     if known and [*find(group, mark, known)] == known:
         return known
-    # Twice, because one reading misses a process whose parent starts it and ends meanwhile.
+    # Confirm an empty result with a second scan. A scan misses a process whose parent forks it and exits meanwhile.
     return [*find(group, mark)] or [*find(group, mark)]
 
 
 def has_mark(pid: str, mark: bytes) -> bool:
-    """A command that runs `raftkv lock` in turn has several marks."""
+    """Whether the process has the mark. Under nested `raftkv lock` commands it has several, separated by colons."""
     with open(f"/proc/{pid}/environ", "rb") as file:
         for variable in file.read().split(b"\0"):
             if variable.startswith(MARK_VARIABLE.encode() + b"="):
@@ -71,9 +73,10 @@ def has_mark(pid: str, mark: bytes) -> bool:
 
 
 def is_told_by_leader(pid: int) -> bool:
-    """Whether it runs under timeout(1), which leads a group and passes SIGTERM on to all of it.
+    """Whether the process runs under timeout(1), which leads a process group and forwards SIGTERM to all of it.
 
-    If the process got SIGTERM directly, too, the one from timeout would end what it has started about the first.
+    Such a process must not be signalled directly as well. The second SIGTERM, from timeout, would kill whatever the
+    process has started in reaction to the first.
     """
     try:
         leader = os.getpgid(pid)
@@ -84,18 +87,18 @@ def is_told_by_leader(pid: int) -> bool:
 
 
 def with_mark(mark: str) -> str:
-    """The value of the variable for a command that this process starts."""
+    """Returns the value of MARK_VARIABLE for a child: the marks that this process has inherited, and `mark`."""
     return ":".join(filter(None, (os.environ.get(MARK_VARIABLE), mark)))
 
 
 def send(group: int, mark: str, number: int) -> bool:
-    """Sends a signal to all of them. Returns False if there is none."""
+    """Sends a signal to the group and to all processes with the mark. Returns False if there are none."""
     is_any, is_polite = False, number == signal.SIGTERM
-    existing = all_pids() if is_polite else []  # what they start in reaction to SIGTERM must not get it
+    existing = all_pids() if is_polite else []  # processes that are started in reaction to SIGTERM must not get it
     try:
         if group:  # 0: the command was not started, or is just being started
             os.killpg(group, number)
-        is_any = not os.path.isdir("/proc/self")  # there a group of zombies cannot be told from others
+        is_any = not os.path.isdir("/proc/self")  # without /proc, a group of only zombies looks as if it were running
     except (ProcessLookupError, PermissionError):
         pass
     found = [*find(group, mark, existing)]
@@ -109,23 +112,23 @@ def send(group: int, mark: str, number: int) -> bool:
 
 
 def terminate(group: int, mark: str, grace_seconds: float) -> None:
-    """SIGTERM to all, and SIGKILL to those that are left after `grace_seconds`. A stopped process is continued."""
+    """Sends SIGTERM and SIGCONT to all of the command's processes, and SIGKILL to those left after `grace_seconds`."""
     ends_at = time.monotonic() + grace_seconds
     send(group, mark, signal.SIGTERM)
-    is_any = send(group, mark, signal.SIGCONT)  # this also finds those that were started in reaction
+    is_any = send(group, mark, signal.SIGCONT)  # this also finds processes started in reaction to SIGTERM
     while is_any and time.monotonic() < ends_at:
         time.sleep(POLL_SECONDS)
         is_any = send(group, mark, 0)
-    ends_at = time.monotonic() + grace_seconds + 1  # from now on: a busy machine may have taken longer than all of that
+    ends_at = time.monotonic() + grace_seconds + 1  # count from now: a busy machine may have overrun the first deadline
     while is_any:
-        is_any = send(group, mark, signal.SIGKILL)  # again: a process may have started another one meanwhile
+        is_any = send(group, mark, signal.SIGKILL)  # repeated, because a process may have forked meanwhile
         if time.monotonic() >= ends_at:
             break
         time.sleep(POLL_SECONDS)
 
 
 def watch(mark: str, grace_seconds: float) -> None:
-    """Waits for the end of the holder. If it did not end normally, everything that the command started is ended."""
+    """Runs the watchdog: waits until the holder closes the pipe, and terminates the command unless DONE was sent."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)  # systemd and others send them to all processes at once
     told = b""

@@ -1,4 +1,4 @@
-"""The progress of a long verb on a terminal."""
+"""Shows the progress of a long-running verb on a terminal."""
 
 import sys
 from contextlib import suppress
@@ -11,7 +11,7 @@ PROGRESS_SECONDS = 0.25
 
 
 class ProgressLine:
-    """One line on standard error that shows the progress and disappears at the end, if that is a terminal."""
+    """A progress line on stderr, which is erased at the end. Nothing is shown unless stderr is a terminal."""
 
     def __init__(self) -> None:
         self._is_wanted = is_terminal()
@@ -31,7 +31,7 @@ class ProgressLine:
             self._replace(text)
 
     def _replace(self, text: str) -> None:
-        with suppress(OSError):  # the verb goes on without its terminal
+        with suppress(OSError):  # losing the terminal must not fail the verb
             sys.stderr.write(f"\r{text.ljust(self._width)}\r")
             sys.stderr.flush()
         self._width = len(text)

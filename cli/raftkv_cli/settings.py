@@ -22,7 +22,7 @@ class Settings(NamedTuple):
     timeout_seconds: float = DEFAULT_TIMEOUT_S
     user: str | None = None
     password: str | None = None
-    """None with a user: the verb prompts for it."""
+    """If this is None although `user` is set, the verb prompts for the password."""
     tls: Tls | None = None
 
 

@@ -1,7 +1,7 @@
-"""Handles signals. Most verbs get them as exceptions, also when the reader of their output has closed the pipe.
+"""Signal handling. Most verbs get stop signals, and the closing of their output pipe, as exceptions.
 
-`raftkv dev` must always stop its child processes. An exception from a signal handler, which can occur at any line,
-could prevent that. Inside `SignalInbox` signals only wake up `wait`.
+`raftkv dev` must always stop its child processes, and an exception from a signal handler, which can occur at any line,
+could prevent that. So it uses `SignalInbox`, in which a signal only wakes up `wait`.
 """
 
 import _thread
@@ -57,9 +57,9 @@ class SignalInbox:
 
 @contextmanager
 def handled(names: Sequence[str], handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    """In the block, these signals have this handler. Windows has only SIGINT and SIGTERM.
+    """Installs `handler` for the named signals during the block. Signals that the system lacks are skipped.
 
-    A signal that is ignored already, as under nohup, stays ignored, also in the commands that are started.
+    A signal that is already ignored, as under nohup, stays ignored, also in the commands that are started.
     """
     numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]
     numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
@@ -91,7 +91,8 @@ def signals_as_exceptions() -> Iterator[None]:
         raise Terminated(number)
 
     def repeat(dropped: "sys.UnraisableHookArgs") -> None:
-        # Python drops what a handler raises while a destructor runs, and each import runs some.
+        # Python discards an exception that a signal handler raises inside a destructor, and every import runs some
+        # destructors. Send the signal again, so that it is not lost.
         if isinstance(dropped.exc_value, KeyboardInterrupt):
             send_again(getattr(dropped.exc_value, "number", signal.SIGINT))
         else:
@@ -106,7 +107,7 @@ def signals_as_exceptions() -> Iterator[None]:
 
 
 def send_again(number: int) -> None:
-    """Sends a signal to this thread once the caller has returned."""
+    """Sends a signal to this thread after a short delay, in which the caller can return."""
     caller = _thread.get_ident()
 
     def send() -> None:
@@ -124,11 +125,11 @@ INTERRUPT_SECONDS = 0.05, 0.5
 
 @contextmanager
 def prompt_handlers() -> Iterator[None]:
-    """In the block, the main thread runs the handler of a signal soon, whatever it waits for.
+    """Makes sure that the main thread handles signals promptly during the block, even while it is blocked in a wait.
 
-    Otherwise, a signal that arrives in another thread, or right before the main thread begins to wait, would be handled
-    only when the waiting ends: `raftkv lock` would run on after SIGTERM. So a thread interrupts the main thread once
-    more.
+    A signal does not interrupt the wait if it is delivered to another thread, or just before the wait begins. Its
+    handler would then run only when the wait ends, and `raftkv lock` would keep running after SIGTERM. So after each
+    signal, a helper thread interrupts the main thread again with SIGURG.
     """
     if not hasattr(signal, "pthread_kill"):  # on Windows, the client's waits are short enough
         yield
@@ -141,7 +142,7 @@ def prompt_handlers() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         while received := os.read(read_end, 4096):
             if set(received) == {signal.SIGURG}:
-                continue  # the interruption itself
+                continue  # this thread's own SIGURG
             for seconds in INTERRUPT_SECONDS:
                 time.sleep(seconds)
                 signal.pthread_kill(main_thread, signal.SIGURG)
@@ -153,7 +154,7 @@ def prompt_handlers() -> Iterator[None]:
         try:
             _thread.start_new_thread(interrupt, ())
         except RuntimeError:
-            pass  # no more threads can be started; the first interruption is enough nearly always
+            pass  # no thread can be started; the signal itself nearly always interrupts the wait
         yield
     finally:
         signal.set_wakeup_fd(wakeup_fd_before)
@@ -162,7 +163,7 @@ def prompt_handlers() -> Iterator[None]:
 
 
 def ignore_signal(number: int, frame: FrameType | None) -> None:
-    """Python writes to the wake-up file descriptor only for signals that have a handler. SIG_IGN would drop them."""
+    """A handler that does nothing. Unlike SIG_IGN, it lets Python write the signal to the wake-up descriptor."""
 
 
 class ReaderGone(KeyboardInterrupt):
@@ -193,7 +194,7 @@ def while_output_is_read() -> Iterator[None]:
             signal.pthread_kill(main_thread, signal.SIGPIPE)
 
     def stop(_number: int, _frame: FrameType | None) -> None:
-        if is_closed(0):  # otherwise the signal comes from a connection to a member
+        if is_closed(0):  # otherwise the SIGPIPE came from a connection to a member
             raise ReaderGone
 
     before = signal.signal(signal.SIGPIPE, stop)

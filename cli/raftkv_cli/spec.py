@@ -1,9 +1,10 @@
 """The specification of a verb: its arguments, options, help texts and function.
 
-The parser, the help and the test that compares docs/cli.md with the code use it. The types are named tuples because
-importing `dataclasses` would make `raftkv get` too slow.
+The parser, the help, and the test that compares docs/cli.md with the code all read these specifications. The types are
+named tuples because importing `dataclasses` would make `raftkv get` too slow.
 
-This module also exports the converters and the errors of verbs, which are defined below call.py.
+This module also re-exports the converters and the verbs' exceptions. They are defined in modules of their own so that
+call.py can import them.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, NamedTuple
@@ -35,22 +36,26 @@ class Option(NamedTuple):
     convert: Callable[[str], Any] = str
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
     bare_in: tuple[str, ...] = ()
-    """The actions after which its value can be left out. Then the value is None."""
+    """The actions with which the option may be given without a value. Its value is then None."""
     repeats: bool = False
-    """It can be given several times, and its value is the list of all."""
+    """Whether the option can be given several times. Its value is then the list of all values."""
     list_in: tuple[str, ...] = ()
-    """The actions in which its value is a list with commas, although the metavar does not say so."""
+    """The actions in which the value is a comma-separated list, although the metavar does not show that."""
     if_repeated: Literal["merge lists", "last counts", "refuse"] = "merge lists"
-    """With "merge lists", the last one counts unless the value is a list. "refuse" accepts the same value again."""
+    """What happens if the option is given more than once.
+
+    "merge lists" joins list values; for other values the last one wins. "last counts" always takes the last value.
+    "refuse" raises UsageError unless all values are the same.
+    """
 
     def separator(self, action: str) -> str:
-        """What separates the parts of its value, as in the metavar `ID,...`. Empty if the value is not a list."""
+        """Returns the separator of a list value, as a metavar such as `ID,...` shows it, or "" for other values."""
         if self.metavar.endswith((",...", ";...")):
             return self.metavar[-4]
         return "," if action in self.list_in else ""
 
     def of(self, actions: str) -> "Option":
-        """The same option, with a help that names the actions that have it."""
+        """Returns a copy whose help text starts with the names of the actions that accept the option."""
         return self._replace(help=f"{actions}: {self.help}")
 
 
@@ -61,7 +66,7 @@ class Argument(NamedTuple):
     help: str
     required: bool = True
     repeats: bool = False
-    """Only the last argument: it takes all remaining words, which are the call's `rest`."""
+    """Only for the last argument: it takes all remaining words, which become `Call.rest`."""
 
 
 Run = Callable[["Call"], int | None]
@@ -74,11 +79,11 @@ class Action(NamedTuple):
     run: Run
     needs: tuple[str, ...] = ()
     may_have: tuple[str, ...] = ()
-    """The names of its required and optional arguments. The call has them under these names."""
+    """`needs` and `may_have` name the required and the optional arguments, as keys of `Call.arguments`."""
     options: tuple[str, ...] = ()
-    """Those of the verb that only some actions accept."""
+    """The verb's options that this action accepts. An option that no action lists is accepted by all."""
     command: bool = False
-    """It runs a COMMAND."""
+    """Whether the action runs a COMMAND that is given after `--`."""
 
 
 class Verb(NamedTuple):
@@ -86,7 +91,7 @@ class Verb(NamedTuple):
 
     run: Run | None = None
     actions: Mapping[str, Action] = {}
-    """By name, which is the first argument, ACTION."""
+    """The actions by name. The verb's first argument, ACTION, selects one."""
     arguments: tuple[Argument, ...] = ()
     options: tuple[Option, ...] = ()
     description: str = ""
@@ -98,8 +103,9 @@ class Verb(NamedTuple):
     """The verb connects to a cluster: it has the global options, and they are checked before it runs."""
     default_output: str = "value"
     parses_itself: bool = False
+    """The verb parses its own options, and gets all words after its name as `Call.rest`."""
     takes_command: bool = False
     """The words after `--` are a command to run; they are the call's `rest`."""
     name: str = ""
     summary: str = ""
-    """Both come from the table in verbs.py."""
+    """`load_verb` fills in `name` and `summary` from the table in verbs.py."""

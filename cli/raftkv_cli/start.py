@@ -1,26 +1,25 @@
-"""The console script.
+"""The console script, with a fast path for `raftkv get KEY`.
 
-`raftkv get KEY` takes a short way, because the imports of the client take longer than all the rest.
-
-The short way asks one member once, without TLS and login. Whatever it does not expect is left to the usual way: a read
-can be repeated.
+Importing the client takes longer than all the rest of a `get`. So the fast path sends one hand-encoded request to one
+member, without TLS or login. On anything unexpected it falls back to main.py, which is safe because a read can be
+repeated.
 """
 
-import _socket  # `socket` and `msgpack` take as long as all of this
+import _socket  # importing `socket` and `msgpack` would take as long as the whole fast path
 import os
 import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any  # it takes as long, too
+    from typing import Any  # importing `typing` would be just as slow
 
 PREFACE_AND_HELLO = b"RKV1\x93\x01\xcd\x03\xe8\x92\x60\x82\xa8protocol\x01\xa6client\xaaraftkv get"
 GET = b"\x93\x02\xcd\x03\xe8\x93\x40\x00\xc5"
-"""[2, 1000 ms, [GET, 0, the key]]. The key follows, with its length in two bytes."""
+"""The start of the request [2, 1000 ms, [GET, 0, key]] in msgpack. The key's length (two bytes) and the key follow."""
 TIMEOUT_S = 0.25
 ANSWERS_BYTES_MAX = 64 * 1024
 LENGTHS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4}
-"""How many bytes the length of a value has, by msgpack's type."""
+"""The size in bytes of the length field, for each msgpack type byte that is followed by one."""
 
 
 def entry() -> int:
@@ -41,14 +40,14 @@ def entry() -> int:
 
 
 def read_key(text: str) -> bytes | None:
-    """Returns the value of a key. None: take the usual way."""
+    """Returns the value of a key, or None if the caller must fall back to the normal path."""
     has_settings = any(name.startswith("RAFTKV_") and name != "RAFTKV_ENDPOINTS" for name in os.environ)
     if has_settings or not text.isprintable() or text[:1] in ("", "-") or None in (sys.stdout, sys.stderr):
         return None
     endpoints = (os.environ.get("RAFTKV_ENDPOINTS") or "127.0.0.1:2379").split(",")
     host, _, port = endpoints[os.getpid() % len(endpoints)].rpartition(":")
     if not host.replace(".", "").isdecimal():
-        return None  # names can take seconds
+        return None  # resolving a host name can take seconds
     member = _socket.socket()
     try:
         member.settimeout(TIMEOUT_S)
@@ -65,7 +64,7 @@ def read_key(text: str) -> bytes | None:
                 greeting, end = decode(received, 0)
                 answer, _ = decode(received, end)
             except IndexError:
-                continue  # not all of it has arrived
+                continue  # the responses are still incomplete
             found = greeting[0] == 1 and answer[0] == 2 and answer[1][0] == 0 and answer[1][2]
             return found[5] if found else None
     except (OSError, ValueError, TypeError, OverflowError):
@@ -76,9 +75,9 @@ def read_key(text: str) -> bytes | None:
 
 
 def decode(data: bytes, at: int) -> "tuple[Any, int]":
-    """Returns the msgpack value at this place, and where it ends.
+    """Decodes the msgpack value at offset `at`. Returns the value and the offset after it.
 
-    Numbers have no sign. Raises IndexError if it is not complete.
+    All numbers are read as unsigned integers. Raises IndexError if the data is incomplete.
     """
     kind, at = data[at], at + 1
     if kind < 0x80 or kind >= 0xE0:

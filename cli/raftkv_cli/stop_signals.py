@@ -1,7 +1,7 @@
-"""The signals that stop a process while it holds something for a command.
+"""Handles stop signals for a process that holds a lock or claim on behalf of a command.
 
-The first one must not cut off the report or release that follows the command: that may have to wait for the end of an
-outage, and the work would be done again without it. The second one ends the process at once.
+The first signal must not interrupt the report or release that follows the command. That step may have to wait for an
+outage to end, and without it the work would be done again. A second signal ends the process at once.
 """
 
 import os
@@ -17,13 +17,13 @@ STOPPING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr
 
 
 class StopSignals:
-    """A block around a command and its report. Until `defer` is called, signals are exceptions as in other verbs."""
+    """A `with` block around a command and its report. Until `defer` is called, signals raise exceptions as usual."""
 
     def __init__(self, verb: str = "") -> None:
         self._verb = verb
         self._handlers = ExitStack()
         self.received: list[int] = []
-        """Their numbers, in order. While the command runs, the handlers of held_command.py add them."""
+        """The stop signals received, in order. While the command runs, the handlers of held_command.py add to it."""
         self._deferred = 0
 
     def __enter__(self) -> "StopSignals":
@@ -45,12 +45,12 @@ class StopSignals:
             self._say("ending as soon as the cluster has answered; a second signal ends this process at once")
             return
         self._say("ended by a second signal; what was held is free after --ttl")
-        # No exception: each block that it left would wait for the cluster again.
+        # Exit without raising an exception, because each `with` block that it unwound would wait for the cluster again.
         if number == signal.SIGINT and os.name == "posix":  # a shell ends its loop only if the signal ends the process
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         os._exit(exit_codes.SIGNALLED + number)
 
     def _say(self, text: str) -> None:
-        with suppress(OSError):  # not through sys.stderr, whose buffer the interrupted code may be using
+        with suppress(OSError):  # bypass sys.stderr, whose buffer the interrupted code may be using
             os.write(2, f"raftkv {self._verb}: {text}\n".encode())

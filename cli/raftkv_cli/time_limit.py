@@ -9,16 +9,16 @@ from raftkv_cli.leftovers import Sent
 
 @dataclass
 class TimeLimit:
-    """A time after which what is held is given to another client, whose command may need the same machine.
+    """A deadline at which the grant passes to another client, whose command may need the same machine.
 
-    So the command has to end before that. `notice` is set when its end is announced; without an announcement within
-    `run_seconds`, the command gets a signal nevertheless. `seconds_left` says how long it then may go on.
+    The command has to exit before then. It gets SIGTERM when `notice` is set, or after `run_seconds` if no notice has
+    arrived by then. `seconds_left` returns how long it may keep running after that signal.
     """
 
     notice: threading.Event
     seconds_left: Callable[[], float]
     run_seconds: float | None = None
     announced: Sent | None = None
-    """The signal, once the command has got it."""
+    """The SIGTERM that was sent to the command, or None before the notice."""
     was_exceeded: bool = False
     """The command did not end in time, and was killed."""

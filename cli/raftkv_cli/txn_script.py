@@ -28,7 +28,7 @@ TARGETS = {
     "val": "value",
     "lease": "lease",
 }
-"""The names and, as in etcdctl, their short forms."""
+"""The targets of comparisons, by their full names and by etcdctl's abbreviations."""
 RESULTS = ("=", "!=", ">", "<")
 SCRIPT_BYTES_MAX = 16 * 1024 * 1024
 ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", '"': b'"', "\\": b"\\"}
@@ -66,7 +66,7 @@ class Script(NamedTuple):
 
 
 class Line:
-    """One line, and how far it is parsed."""
+    """One line of a script, with the parser's position in it."""
 
     def __init__(self, number: int, text: str) -> None:
         self.number = number

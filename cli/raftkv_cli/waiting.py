@@ -1,6 +1,6 @@
-"""Waits for a lock, a job or the like. The recipe itself waits through an outage of the cluster.
+"""Waits to acquire a lock, a job or the like. The recipe itself keeps waiting through an outage of the cluster.
 
-On a terminal, or with --verbose, it says after a second what it waits for.
+On a terminal, or with --verbose, a message after one second says what the verb is waiting for.
 """
 
 from contextlib import contextmanager
@@ -25,21 +25,22 @@ CONFLICT = Option(
     short="-E",
     convert=integer_at_least(0, 255),
 )
-"""As in flock."""
+"""The option has the same names as in flock(1)."""
 
 T = TypeVar("T")
 
 
 def wait_to_acquire(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
-    """Returns what `acquire(timeout)` returns within --wait. From now on, the client's warnings are on stderr.
+    """Calls `acquire` with the timeout of --wait, and returns its result. From now on, client warnings go to stderr.
 
-    `name`: that of the recipe. First the cluster has to answer a read below it, so that a wrong address is not waited
-    for without end. `describe` says what it waits for. It is called in a thread.
+    It first reads a key below the recipe's `name`, so that a wrong address fails instead of being waited for forever.
+    `describe` returns a text that says what the verb is waiting for, and is called in another thread.
     """
     seconds = call.options.get("--wait")
     call.client.get(name + b"/")
     call.opened.enter_context(warnings_on_stderr(call.verb))
-    # In flock and consul, --timeout is the maximum time to wait. Here it would wait without end, and without a word.
+    # In flock and consul, --timeout is the maximum time to wait. A user who expects that here would wait forever
+    # without any message, so print a hint.
     hint = (
         "; --timeout limits one request, and --wait the waiting"
         if "--timeout" in call.options and seconds is None
@@ -52,9 +53,7 @@ def wait_to_acquire(call: Call, name: bytes, acquire: Callable[[float | None], T
 
 @contextmanager
 def described(verb: str, describe: Callable[[], str], *, is_wanted: bool) -> Iterator[None]:
-    """If the block takes longer than SILENT_SECONDS, writes on stderr what it waits for, and at its end how long it
-    took.
-    """
+    """If the block takes longer than SILENT_SECONDS, says on stderr what it waits for, and then how long it took."""
     if not is_wanted:
         yield
         return

@@ -1,5 +1,7 @@
-"""`raftkv barrier close|open|wait|meet NAME`: a barrier that blocks scripts, and a double barrier at which several wait
-for each other.
+"""`raftkv barrier close|open|wait|meet NAME`: barriers for scripts.
+
+`close`, `open` and `wait` use a simple barrier. `meet` uses a double barrier, at which participants wait for each
+other.
 """
 
 from contextlib import suppress
@@ -40,7 +42,7 @@ def meet(call: Call) -> int | None:
         wait_to_acquire(call, name, point.enter, describe)
         return run_command(call, point, {}).code if call.rest else None
     finally:
-        with suppress(NotHeld):  # not all participants arrived, so it was not entered
+        with suppress(NotHeld):  # the barrier was never entered if some participants did not arrive
             point.leave(call.options.get("--wait"))
 
 

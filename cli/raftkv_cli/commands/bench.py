@@ -26,7 +26,7 @@ from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, Verb, i
 PERCENTILES = {"p50": 50, "p90": 90, "p99": 99, "p99.9": 99.9, "max": 100}
 PREPARE_SECONDS_MAX = 600.0
 EXTRA_SECONDS_MAX = 30.0
-"""Added to --timeout: maximum time without a report from the workers."""
+"""If no worker reports for --timeout plus this many seconds, the run fails."""
 
 
 class Worker:
@@ -54,7 +54,7 @@ class Worker:
             self.process.stdin.write(line.encode() + b"\n")
             self.process.stdin.flush()
         except BrokenPipeError:
-            pass  # it has ended; reading from it reports why
+            pass  # the worker has exited; `read` reports why
 
     def read(self) -> None:
         """Reads the available reports. Raises the worker's error, or Failed if it ended without a result."""
@@ -90,7 +90,7 @@ class Worker:
             try:
                 pipe.close()
             except BrokenPipeError:
-                pass  # it ended before it had read everything
+                pass  # the worker exited before it had read all its input
 
 
 def run(call: Call) -> int:
@@ -158,7 +158,7 @@ def read_reports(
                 key.data.read()
                 if key.data.final:
                     selector.unregister(key.fileobj)
-            # One line per report of the first worker: the others report in the same second.
+            # Update only when the first worker reports, so once a second. The others report in the same second.
             if update is not None and not workers[0].final and any(key.data is workers[0] for key, _ in events):
                 update(sum(worker.done for worker in workers), sum(worker.error_count for worker in workers))
 
@@ -219,7 +219,7 @@ def summary(plans: Sequence[Plan], finals: Sequence[dict[str, Any]]) -> dict[str
 
 
 def percentile(counts: Counter[int], percent: float) -> int:
-    """The smallest value that so many percent of the counted ones do not exceed. 0 if there are none."""
+    """Returns the smallest value that at least `percent` % of the samples do not exceed, or 0 without samples."""
     wanted = counts.total() * percent / 100
     values = sorted(counts)
     seen = accumulate(counts[value] for value in values)

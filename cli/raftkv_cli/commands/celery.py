@@ -1,4 +1,4 @@
-"""`raftkv celery queues|show`: how many messages wait in Celery's queues, for how long, and who holds what."""
+"""`raftkv celery queues|show`: the length and age of Celery's queues, and which worker holds which message."""
 
 import time
 
@@ -25,7 +25,7 @@ TIMES_TIMEOUT_S = 5.0  # a member loads its console at the first request
 
 
 def prefixes(call: Call) -> list[bytes]:
-    """The one of --prefix, written as in the broker's URL, or all that are found."""
+    """Returns the key prefix given with --prefix (the path of the broker's URL), or else all that a search finds."""
     if "--prefix" in call.options:
         return [call.key("--prefix").strip(b"/") + b"/"]
     return run(find_celery_prefixes(blocking(call.client)))
@@ -38,7 +38,10 @@ def queues(call: Call) -> None:
 
 
 def find(call: Call) -> QueueDetails:
-    """The queue of the command line. Raises KeyNotFound and UsageError."""
+    """Reads the queue that the argument QUEUE names.
+
+    Raises KeyNotFound if there is no such queue, and UsageError if several prefixes have one.
+    """
     name, limit = call.key("QUEUE").decode(errors="replace"), call.number("--limit", MESSAGES)
     read = (run(read_details(blocking(call.client), prefix, name, limit)) for prefix in prefixes(call))
     found = [details for details in read if details is not None]
@@ -78,7 +81,10 @@ def show(call: Call) -> None:
 
 
 def taken_times(call: Call, details: QueueDetails) -> dict[int, float | None]:
-    """The Unix times of the revisions at which the messages were taken. Only members know them."""
+    """Maps the revision at which each message was taken to its Unix time. Empty if no member answers.
+
+    Only the members know when a revision was written, so this asks their console API.
+    """
     name = to_id(details.queue.prefix + b"\0" + details.queue.name.encode())
     route = f"celery/{name}?limit={len(details.messages)}"
     for found in answers(call.settings, route, TIMES_TIMEOUT_S) if details.messages else ():
@@ -90,7 +96,7 @@ def taken_times(call: Call, details: QueueDetails) -> dict[int, float | None]:
 
 
 def age(queue: CeleryQueue) -> str:
-    """Of the oldest message, as 3:07:15."""
+    """Formats the age of the oldest waiting message, as in 3:07:15. Empty if no message is waiting."""
     minutes, seconds = divmod(int(queue.oldest_age_s(time.time())), 60)
     return f"{minutes // 60}:{minutes % 60:02}:{seconds:02}" if queue.waiting else ""
 

@@ -1,7 +1,7 @@
-"""`raftkv completion bash|zsh|fish`: prints the script with which a shell completes verbs, actions, options, and names
-in the cluster.
+"""`raftkv completion bash|zsh|fish`: prints a shell completion script.
 
-The shell calls `raftkv completion words LINE...` with the words typed so far, so the script never has to change.
+The script completes verbs, actions, options, and names that exist in the cluster. It calls `raftkv completion words
+LINE...` with the words typed so far, so the script itself never has to change.
 """
 
 import os
@@ -57,7 +57,10 @@ ROUTES = {
     ("rendezvous", "RUN"): ("runs", ""),
     ("celery", "QUEUE"): ("celery", ""),
 }
-"""Where members list the names that an argument or option can be, and of which kind they are."""
+"""For each verb and argument or option: the console route that lists its possible values, and the `kind` of row.
+
+An empty kind accepts all rows.
+"""
 
 
 def run(call: Call) -> None:
@@ -69,10 +72,10 @@ def run(call: Call) -> None:
 
 
 def completions(words: Sequence[str]) -> list[str]:
-    """The words that can stand in the place of the last one."""
+    """Returns the completions of the last word, which may be empty or partly typed."""
     *typed, last = words or [""]
     if "--" in typed:
-        return []  # a command to run
+        return []  # the rest of the line is a command to run, not options of raftkv
     verb = next((word for word in typed if word in VERBS), "")
     actions = getattr(import_module(f"raftkv_cli.commands.{VERBS[verb][0]}"), "ACTIONS", ()) if verb else ()
     options = options_of(load_verb(verb)) if verb else GLOBAL_OPTIONS
@@ -96,9 +99,9 @@ def completions(words: Sequence[str]) -> list[str]:
 
 
 def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: str, last: str) -> list[str]:
-    """The names in the cluster that can be the value of `option`, or the next argument.
+    """Returns the names in the cluster that can be the value of `option`, or of the next argument if `option` is empty.
 
-    None if no member answers at once.
+    The list is empty if no member answers promptly.
     """
     from urllib.parse import quote
 
@@ -114,11 +117,11 @@ def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: st
     answer: Mapping[str, Any] = next(answers(settings, f"{route.format(queue)}?search={quote(last)}"), {})
     rows = [row for row in answer.get("items", answer.get("members", ())) if not kind or row["kind"] == kind]
     found = [str(row.get("name") or row.get("job") or row.get("run")) for row in rows]
-    return [name for name in found if "\\" not in name]  # those with escapes cannot be typed
+    return [name for name in found if "\\" not in name]  # a name that is shown with escapes cannot be typed
 
 
 def next_argument(verb: str, given: Sequence[str]) -> str:
-    """The name of the argument after the given ones. Raises LookupError."""
+    """Returns the name of the argument that follows the `given` ones. Raises LookupError if there is none."""
     action = load_verb(verb).actions.get(given[0]) if given else None
     if action is not None:
         return (*action.needs, *action.may_have)[len(given) - 1]

@@ -25,7 +25,7 @@ def run(call: Call) -> None:
             failed.append(error)
             row["error"] = f"{error.code}: {error.message}"
         rows.append(row)
-        if call.output == "value" and not row["error"]:  # at once, because the next member can take an hour
+        if call.output == "value" and not row["error"]:  # print now, because the next member can take an hour
             write_line(f"{endpoint} {row['before_bytes']} {row['after_bytes']} {row['seconds']}")
     call.show(rows, [], table=(HEADINGS, map(table_row, rows)))
     if failed and len(rows) == 1:

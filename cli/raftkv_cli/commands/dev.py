@@ -36,7 +36,7 @@ def cluster_name(text: str) -> str:
 
 
 def run(call: Call) -> int:
-    queue_output(stdout=True)  # a reader that has stopped must not keep it from stopping its members
+    queue_output(stdout=True)  # a blocked stdout must not prevent this process from stopping its members
     with ExitStack() as stack:
         text = call.text("--data-dir")
         if "--data-dir" in call.options and not text:
@@ -125,7 +125,7 @@ def watch(cluster: LocalCluster, inbox: SignalInbox) -> int:
             report_exit(member)
         reason = "a member ended" if crashed else f"not ready after {READY_SECONDS_MAX:g} s: {not_ready_text(cluster)}"
         raise Failed(f"the cluster did not start: {reason}")
-    if is_interactive():  # programs read the lines of the members, and `ready`
+    if is_interactive():  # only for people: programs expect just the member lines and `ready`
         print_line(f"console: http://{next(iter(cluster.members.values())).place.client}")
     print_line("ready")
     while not pause(1.0):

@@ -1,4 +1,4 @@
-"""`raftkv doctor`: looks at a running cluster, or at a data directory, and says what is wrong and how to repair it."""
+"""`raftkv doctor`: checks a running cluster or a data directory, and reports each problem with its repair."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 RECOVER = "Without such a majority, `raftkv recover` makes a new cluster of what is left"
 ANNOUNCED_SECONDS = 1.0
-NAMED_MAX = 3  # prefixes, and writers, in a finding
+NAMED_MAX = 3  # the most prefixes, and the most writers, that a finding names
 
 
 def run(call: Call) -> int:
@@ -53,7 +53,7 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     try:
         members = call.client.members() if has_store else []
     except RaftKVError:
-        members = []  # no leader, or not allowed: the status says enough
+        members = []  # there is no leader, or the user may not list members; diagnose from the status alone
     names = ", ".join(str(row["name"]) for row in rows if row["name"])
     findings = diagnose(rows, members) + check_announced(call, rows, members)
     if any(map(is_short_of_space, rows)):
@@ -63,9 +63,9 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
 
 
 def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member]) -> list[Finding]:
-    """Try the announced address of each member that has answered at another one.
+    """Checks the advertised address of each member that has answered at a different address.
 
-    A name that is unknown here, or silence, is normal outside of the members' network, and is not reported.
+    An unresolvable name or a timeout is normal outside the members' own network, so neither is reported.
     """
     engine, answering = call.client._kv_engine, {row["id"] for row in rows if row["role"] != UNREACHABLE}
     findings = []
@@ -86,7 +86,10 @@ def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member
 
 
 def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:
-    """The report of the fullest member that gives one. Raises RaftKVError if none does."""
+    """Returns the usage report of the member with the largest store, or of the next one if that member refuses.
+
+    Raises RaftKVError if no member gives a report.
+    """
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     error: RaftKVError = Unreachable("; ".join(text for row in rows for text in row["errors"]))
     for row in sorted(answering, key=lambda row: -row.get("db_size_in_use_bytes", 0)):
@@ -98,7 +101,7 @@ def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:
 
 
 def usage_findings(usage: Mapping[str, Any]) -> list[Finding]:
-    """The largest prefixes and writers, in a line each."""
+    """Returns one finding that names the largest prefixes, and one that names the largest writers."""
     prefixes = [
         f"{prefix_name(row)} ({size_text(row['live_bytes'])} in keys, {size_text(row['history_bytes'])} of history)"
         for row in usage["prefixes"][:NAMED_MAX]
@@ -113,7 +116,7 @@ def usage_findings(usage: Mapping[str, Any]) -> list[Finding]:
 
 
 def show_usage(call: Call) -> int:
-    """`--usage`: the whole report."""
+    """Prints the full usage report, for `--usage`."""
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
     usage = read_usage(call, call.client.status())
     if call.output == "json":
@@ -153,7 +156,10 @@ def writer_name(row: Mapping[str, Any]) -> str:
 
 
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
-    """Like check_cluster. The member may run or not; its log is read only if it does not run."""
+    """Checks a data directory, and returns the same triple as `check_cluster`.
+
+    The member may be running, but its log is read only if it is stopped.
+    """
     with names_missing_package("raftkv doctor --data-dir"):
         from raftkv.common.limits import DEFAULT_LIMITS
         from raftkv.server.storage.damage_notes import read as read_notes
@@ -216,7 +222,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
 
 
 def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
-    """What damage of the log has cost."""
+    """Reports damage to the log, and whether entries may have been lost by it."""
     if survivor.lacks_entries:
         text = f"{survivor.log_damage or 'its log was damaged'}: it may lack entries behind index {survivor.last_index}"
         repair = (
@@ -231,7 +237,7 @@ def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
 
 
 def check_machine(path: Path, subject: str) -> list[Finding]:
-    """The checks of disk and memory that a member makes at its start."""
+    """Runs the checks of disk and memory that a member runs when it starts."""
     from raftkv.common.limits import DEFAULT_LIMITS
     from raftkv.server.host import preflight
 
@@ -242,12 +248,15 @@ def check_machine(path: Path, subject: str) -> list[Finding]:
     return [
         Finding(NOTICE, subject, f"{found.name}: {found.figure}", found.advice)
         for found in preflight.check(facts, DEFAULT_LIMITS)
-        if not found.ok and found.name != "open files"  # that limit is this process's own
+        if not found.ok and found.name != "open files"  # this process's limit says nothing about the member's
     ]
 
 
 def find_foreign_files(path: Path) -> list[Finding]:
-    """Files that belong to another user than the directory: the member cannot use them, but root can."""
+    """Reports the first file whose owner is not the owner of the directory.
+
+    The member cannot use such a file, although a check that runs as root can.
+    """
     from raftkv.server.storage.replacement import ENTRIES
     from raftkv.server.support.repairs import user_name
 
@@ -257,7 +266,7 @@ def find_foreign_files(path: Path) -> list[Finding]:
             found = (path / name, *(path / name).glob("*"))
             foreign = next((file for file in found if file.stat().st_uid != owner), None)
         except OSError:
-            continue  # missing, or not readable: that is found elsewhere
+            continue  # other checks report files that are missing or unreadable
         if foreign is not None:
             text = f"{foreign} does not belong to {user_name(owner)}, the owner of the directory"
             return [Finding(PROBLEM, str(path), text, f"chown -R {user_name(owner)} {path}")]

@@ -54,11 +54,15 @@ def run(call: Call) -> None:
 
 
 def pages(call: Call, prefix: bytes) -> Iterator[RangeResult]:
-    """The keys in order, at least one page, all with the same revision. Raises RaftKVError."""
+    """Yields the keys in order, in pages that are all read at one revision.
+
+    There is always at least one page. Raises RaftKVError.
+    """
     start, end = requests.bounds(None, None, prefix)
     revision, limit = call.number("--rev"), FIRST_PAGE_KEYS
     while True:
-        # One request for each page: `range` would join the answers that a member has cut to their maximum size.
+        # Send exactly one request per page. `client.range` would follow up a response that the member has truncated at
+        # its size limit, and join the parts in memory.
         command = requests.range_(start, end, limit=limit, revision=revision, counted=False)
         try:
             page = range_result(call.client._read(command, False, None))
@@ -72,16 +76,17 @@ def pages(call: Call, prefix: bytes) -> Iterator[RangeResult]:
         if not page.more:
             return
         start = page.kvs[-1].key + b"\0"
-        # etcd does not limit the size of an answer, so the keys so far have to tell how many fit.
+        # etcd does not limit the size of a response, so estimate from this page how many keys fit into the next.
         page_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
         limit = max(1, min(2 * limit, PAGE_KEYS_MAX, PAGE_BYTES * len(page.kvs) // page_bytes))
 
 
 @contextmanager
 def to_standard_output() -> Iterator[Write]:
-    """Until the block has succeeded, the output ends in the middle of a line.
+    """Yields a function that writes lines to stdout, holding back the end of the last line until the block succeeds.
 
-    So no reader of JSON takes a part for the whole, even if this process is killed or its exit code is lost in a pipe.
+    A truncated export is therefore invalid JSON. No reader mistakes it for a complete one, even if this process is
+    killed or its exit code is lost in a pipeline.
     """
     held_back = b""
 
@@ -96,7 +101,8 @@ def to_standard_output() -> Iterator[Write]:
         yield write
         write_or_cut(held_back)
     except BaseException as error:
-        # After a signal, a reader that has stopped must not block the end. An empty output would look complete.
+        # Mark the output as incomplete. After a signal the marker is skipped, because a stalled reader could block the
+        # write and so the exit. An empty output needs the marker even then, or it would look complete.
         if not held_back or not isinstance(error, KeyboardInterrupt):
             with suppress(OSError):
                 if held_back or not sys.stdout.isatty():
@@ -105,7 +111,10 @@ def to_standard_output() -> Iterator[Write]:
 
 
 def write_or_cut(data: bytes) -> None:
-    """A full disk may take just whole lines of the data. Then all but its first byte is removed again."""
+    """Writes `data` to stdout. If that fails, truncates an output file to the first byte of `data`.
+
+    A full disk may happen to accept the data up to the end of a line, and the export would then look complete.
+    """
     size_before = output_size()
     try:
         write_bytes(data)
@@ -113,7 +122,7 @@ def write_or_cut(data: bytes) -> None:
         if output_size() > size_before:
             with suppress(OSError):
                 os.ftruncate(sys.stdout.fileno(), size_before + 1)
-        # Python keeps what it could not write, and would append it as soon as there is room.
+        # Python keeps the unwritten data in its buffer, and would append it as soon as the disk has room.
         silence_stdout()
         raise
 
@@ -129,7 +138,10 @@ def output_size() -> int:
 
 @contextmanager
 def to_file(name: str) -> Iterator[Write]:
-    """The file is replaced when the block has succeeded, and keeps its permissions. Raises OSError."""
+    """Yields a function that writes to a temporary file, which replaces the file `name` if the block succeeds.
+
+    An existing file keeps its permissions. Raises OSError.
+    """
     if os.path.exists(name) and not os.path.isfile(name):
         raise UsageError(f"--file {name} is not a regular file: name one, or redirect the output")
     path = os.path.realpath(name)

@@ -71,7 +71,7 @@ def read(call: Call, is_range: bool) -> RangeResult:
 
 
 def show(call: Call, kvs: Sequence[KeyValue], is_range: bool) -> None:
-    """Of a single key it prints only the value, and in JSON no list."""
+    """Prints the keys. For a single key it prints only the value, or in JSON an object instead of a list."""
     keys_only, values_only = call.flag("--keys-only"), call.flag("--print-value-only") or not is_range
     end = b"" if call.flag("--raw") else b"\0" if call.flag("--null") else b"\n"
     documents = (kv_document(kv, keys_only=keys_only) for kv in kvs)

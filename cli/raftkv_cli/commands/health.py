@@ -12,7 +12,7 @@ from raftkv_cli.probe import ProbeReply, probe_all
 from raftkv_cli.settings import Settings
 from raftkv_cli.spec import Verb
 
-MISDIRECTED = 421  # the status of HTTP for a server that is not responsible
+MISDIRECTED = 421  # HTTP status 421, Misdirected Request
 
 
 def run(call: Call) -> int:
@@ -34,9 +34,9 @@ def run(call: Call) -> int:
 
 
 def with_name_checked(settings: Settings, endpoint: str, reply: ProbeReply) -> ProbeReply:
-    """Returns the reply, or one that is not ready if the member belongs to another cluster than --cluster-name.
+    """Returns `reply`, or a failed reply if the member's cluster does not have the name given with --cluster-name.
 
-    The health checks do not name the cluster, but the greeting of the native protocol does.
+    The HTTP health check does not name the cluster, but the handshake of the native protocol does.
     """
     from raftkv import Client
 
@@ -50,7 +50,7 @@ def with_name_checked(settings: Settings, endpoint: str, reply: ProbeReply) -> P
     except ClusterMismatch as error:
         return reply._replace(status=MISDIRECTED, text=error.message)
     except RaftKVError:
-        pass  # a login is required, for example: its health is what /readyz says
+        pass  # the member may require a login, for example; the answer of /readyz stands
     return reply
 
 

@@ -43,7 +43,7 @@ def run(call: Call) -> None:
     except Failed as error:
         raise Failed(f"{error}; {NOTHING_CHANGED}") from None
     except RaftKVError as error:
-        # A trial write changes nothing, whatever became of it.
+        # Only trial writes were sent so far, and they change no key even if their outcome is unknown.
         raise type(error)(f"{error.message}; {NOTHING_CHANGED}", may_have_happened=False) from None
     except KeyboardInterrupt:
         write_message(call.verb, f"interrupted; {NOTHING_CHANGED}")
@@ -62,9 +62,10 @@ def run(call: Call) -> None:
 
 
 def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine) -> tuple[Counter[str], list[str]]:
-    """Notes the action for each key that differs. Returns the number of keys by action, and messages for the user.
+    """Compares the file with the cluster, and records in `file` the action for each key that is not unchanged.
 
-    Raises Failed and RaftKVError for a line that cannot be imported.
+    Returns the number of keys for each action, and messages for the user. Raises Failed or RaftKVError for a line that
+    cannot be imported.
     """
     counts: Counter[str] = Counter()
     notes: list[str] = []
@@ -81,7 +82,7 @@ def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine
         except PermissionDenied as error:
             if not call.flag("--dry-run"):
                 raise
-            may_write = False  # a review needs only the right to read
+            may_write = False  # a dry run needs only read permission, so go on without trial writes
             notes.append(f"this user could not run the import: {error.message}")
         file.note_actions((record.line, action) for action, record in actions if action != UNCHANGED)
         first_skipped = first_skipped or next((record for action, record in actions if action == SKIP), None)
@@ -95,7 +96,11 @@ def compare(call: Call, file: ImportFile, target: Target, progress: ProgressLine
 
 
 def action_for(record: Record, stored: KeyValue | None, file: ImportFile) -> str:
-    """An existing key never gains or loses a lease: it would be deleted later, or hold its lock for ever."""
+    """Decides what to do with a record, given the key that the cluster has. Raises Failed if it would drop a lease.
+
+    An existing key never gains a lease, which would delete it later. It never loses one either, because the key of a
+    lock would then hold the lock forever.
+    """
     if stored is None:
         return CREATE
     if record.is_leased:
@@ -109,7 +114,7 @@ def action_for(record: Record, stored: KeyValue | None, file: ImportFile) -> str
 
 
 def write(file: ImportFile, target: Target, total: int) -> None:
-    """Raises Failed and RaftKVError, which say how far it came."""
+    """Writes the new and changed keys. Raises Failed or RaftKVError, with a message that says how many are written."""
 
     def state() -> str:
         done = f"{target.written_count} of {keys_text(total)} are written"
@@ -124,7 +129,7 @@ def write(file: ImportFile, target: Target, total: int) -> None:
                 progress.show(f"writing: {target.written_count} of {keys_text(total)}")
     except RaftKVError as error:
         if target.written_count and not error.may_have_happened:
-            # The exit code of the error could say that nothing was changed.
+            # The error's own exit code could mean "nothing was changed", which is no longer true.
             raise Failed(f"{error.code}: {error.message}; {state()}") from None
         raise type(error)(f"{error.message}; {state()}", may_have_happened=error.may_have_happened) from None
     except KeyboardInterrupt:
@@ -155,7 +160,7 @@ def show(call: Call, file: ImportFile, counts: Counter[str]) -> None:
 
 
 def write_pieces(pieces: Iterator[str]) -> None:
-    """Unlike `Call.show`, it does not collect all of them first."""
+    """Prints the pieces in chunks. Unlike `Call.show`, it does not collect the whole output in memory first."""
     while text := "".join(islice(pieces, PRINTED_AT_ONCE)):
         write_bytes(text.encode())
 

@@ -76,6 +76,7 @@ def keep_alive(call: Call) -> None:
         except LeaseNotFound:
             raise
         except RaftKVError:
+            # Retry only while the lease is known to be valid. A failure of the first renewal is raised at once.
             if monotonic() + RETRY_SECONDS >= valid_until:
                 raise
             sleep(RETRY_SECONDS)

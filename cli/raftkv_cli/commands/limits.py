@@ -32,7 +32,7 @@ def run(call: Call) -> None:
 
 def show(call: Call) -> None:
     values = call.client.limits()
-    # Members may differ in their own limits, so those have no value here.
+    # Per-member limits can differ between members, so no value is shown for them.
     known = [(name, values[name], "cluster", rule.meaning) for name, rule in RULES.items()]
     own = [(name, None, "member", text.partition(";")[0]) for name, text in DOCUMENTED.items() if name not in RULES]
     document = [

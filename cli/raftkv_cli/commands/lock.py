@@ -41,13 +41,13 @@ def run(call: Call) -> int | None:
 
 
 def timed_queue(call: Call, name: bytes, lock: Lock) -> list[tuple[Holder, float | None]]:
-    """The holders and waiters, each with the Unix time at which it joined the queue, if a member knows that."""
+    """Returns the holders and waiters, each with the Unix time at which it joined the queue, or None if unknown."""
     line = lock.queue()
     return list(zip(line, queue_times(call.settings, name, line), strict=True))
 
 
 def describe(call: Call, name: bytes, lock: Lock, own: bytes) -> str:
-    """Whom the waiter with this owner text waits for."""
+    """Says who holds the lock, and how many waiters are ahead of this process, whose owner text is `own`."""
     line = timed_queue(call, name, lock)
     holders = [
         (readable(holder.owner) or f"lease {lease_name(holder.lease)}") + (f" since {clock(since)}" if since else "")
@@ -60,7 +60,7 @@ def describe(call: Call, name: bytes, lock: Lock, own: bytes) -> str:
 
 
 def held_since(call: Call, name: bytes, lock: Lock) -> str:
-    """The end of a sentence that says who holds the lock; empty if no member knows the time."""
+    """Returns ", since TIME" for a message that names the lock's holder, or "" if no member knows the time."""
     try:
         since = next((time for holder, time in timed_queue(call, name, lock) if holder.holds), None)
     except RaftKVError:
@@ -83,7 +83,7 @@ def show_queue(call: Call) -> None:
 
 
 def show_all(call: Call) -> None:
-    """What the console lists: all locks, semaphores, elections and double barriers that somebody holds or waits for."""
+    """Prints all locks, semaphores, elections and double barriers that are in use, as the console API lists them."""
     settings = call.settings._replace(password=login(call.settings)[1])
     found: list[dict[str, Any]] = []
     after: str | None = ""
@@ -94,7 +94,7 @@ def show_all(call: Call) -> None:
         if page["complete"]:
             found, after = found + page["items"], page["next"]
     rows = []
-    for lock in sorted(found, key=lambda lock: not lock["waiting"]):  # those that somebody waits for come first
+    for lock in sorted(found, key=lambda lock: not lock["waiting"]):  # locks with waiters come first
         since = min((holder["since"] for holder in lock["holders"] if holder["since"]), default=None)
         owners = ", ".join(holder["owner"] for holder in lock["holders"])
         rows.append((lock["name"], lock["kind"], owners or "-", clock(since) if since else "-", lock["waiting"]))

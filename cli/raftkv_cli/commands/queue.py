@@ -49,8 +49,8 @@ def claim(call: Call) -> int:
     with StopSignals(call.verb) as signals, queue_of(call) as queue:
         item = wait_to_acquire(call, os.fsencode(name), queue.claim, lambda: f"waiting for an item of {name}")
         if not call.rest:
-            # Acknowledge before printing. Otherwise the claim could be lost in between, and two workers would get the
-            # item.
+            # Acknowledge before printing. Otherwise the claim could be lost between the two steps, and two workers
+            # would get the item.
             item.ack()
             call.show(document(item, attempt=item.attempt), item.value + b"\n")
             return exit_codes.OK
@@ -63,7 +63,7 @@ def claim(call: Call) -> int:
             }
             outcome = run_command(call, item, environment, signals, is_work=True)
         try:
-            if outcome.stopped_by:  # whatever the code: many programs exit with 0 when they are stopped
+            if outcome.stopped_by:  # ignore the exit code: many programs exit with 0 when they are stopped
                 item.nack()
                 say_given_back(call, "the item", outcome)
             elif outcome.code == exit_codes.OK:
@@ -92,6 +92,7 @@ def failed(call: Call) -> None:
 
 
 def show_items(call: Call, items: list[Item], unclaimed: str) -> None:
+    """Prints the items. `unclaimed` is the state that the table shows for an item that is not claimed."""
     documents = (document(item, priority=item.priority, attempts=item.attempts, claimed=item.claimed) for item in items)
     rows = (
         (item.id.decode(), item.priority, item.attempts, "claimed" if item.claimed else unclaimed, readable(item.value))
@@ -106,7 +107,7 @@ def length(call: Call) -> None:
 
 
 def change(call: Call) -> int:
-    """remove or retry. Prints the number of such items."""
+    """Runs the action `remove` or `retry`. Prints 1 if the item was found, otherwise 0."""
     found = getattr(queue_of(call), call.arguments["ACTION"])(os.fsencode(call.arguments["ID"]))
     write_line("1" if found else "0")
     return exit_codes.OK if found else exit_codes.NOT_FOUND

@@ -1,5 +1,6 @@
-"""`raftkv recover`: after a permanent loss of the quorum, turns the data directory of a stopped member into a new
-cluster of one member.
+"""`raftkv recover`: turns the data directory of a stopped member into a new cluster of one member.
+
+It is the last resort after the quorum is lost permanently.
 """
 
 import os
@@ -36,7 +37,7 @@ def run(call: Call) -> None:
         survivor = recovery.inspect_survivor(path, DEFAULT_LIMITS, keep_log=keep_log)
     except Corruption as error:
         advice = error.details.get("advice")
-        if advice is None:  # it is not the log
+        if advice is None:  # the damage is not in the log, so --without-log would not help
             raise
         raise Failed(
             f"{error.message.removesuffix(f'; {advice}')}; if no other member has a whole log, add --without-log: the"
@@ -66,12 +67,13 @@ def given_tls(call: Call) -> Tls | None:
 def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> None:
     """Raises Failed if the cluster still has a quorum.
 
-    It needs no recovery then, and would continue beside the new one.
+    Such a cluster needs no recovery, and would keep running beside the new one.
     """
     addresses = [address for _, address in survivor.members if address]
     if not addresses:
         return
-    # The data does not say whether the members use TLS, so try both. This check needs no verified certificate.
+    # The data directory does not record whether the members use TLS, so try with and without it. This check does not
+    # need to verify certificates.
     refuse_if_reachable(survivor, addresses, tls)
     if tls is None:
         refuse_if_reachable(survivor, addresses, Tls(verify=False))
@@ -107,10 +109,10 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
 
 
 def has_quorum(client: "Client") -> bool:
-    """Returns whether a quorum confirms a read. This finds a running cluster even if its leader is too slow to report
-    its status.
+    """Returns whether a quorum confirms a read.
 
-    Raises Failed if the cluster needs a login: then it is running.
+    This detects a running cluster even if its leader is too slow to report its status. Raises Failed if the cluster
+    asks for a login, which also shows that it is running.
     """
     try:
         client.get(b"\0")

@@ -1,6 +1,4 @@
-"""`raftkv rendezvous list|show|close`: the runs of training jobs, who takes part, who is missing,
-and how to end one.
-"""
+"""`raftkv rendezvous list|show|close`: lists training runs, shows present and missing participants, and ends a run."""
 
 import getpass
 import os
@@ -16,7 +14,7 @@ from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, integer_
 
 
 def text_of(call: Call, name: str) -> str:
-    """An argument or option as programs write it; empty if it is not given. Raises UsageError."""
+    """Returns an argument or option decoded as UTF-8, or "" if it is not given. Raises UsageError."""
     try:
         return call.key(name).decode() if name in call.arguments or name in call.options else ""
     except UnicodeDecodeError:
@@ -68,11 +66,11 @@ def close(call: Call) -> None:
 
 
 def operator(cluster_user: str) -> str:
-    """The cluster's user, or without a login the account on this host."""
+    """Returns "USER on HOST". USER is the name of the cluster login, or else that of the local account."""
     try:
         user = cluster_user or getpass.getuser()
     except (KeyError, OSError):
-        user = str(os.getuid())  # a container without this user's name
+        user = str(os.getuid())  # the uid has no name, as is common in containers
     return f"{user} on {socket.gethostname()}"
 
 
@@ -85,7 +83,7 @@ def size(one: RendezvousRun) -> str:
 
 
 def missing(one: RendezvousRun) -> str:
-    """The names of those that are missing, or their ranks, or their number."""
+    """Lists the missing participants by name, or else by rank. Participants with neither are only counted."""
     names = [who.name or ("" if who.rank is None else f"rank {who.rank}") for who in one.missing]
     unknown = names.count("")
     return ", ".join([name for name in names if name] + ([f"{unknown} more"] if unknown else []))

@@ -46,7 +46,7 @@ def set_quota(call: Call) -> None:
 
 
 def or_none(convert: Callable[[str], int]) -> Callable[[str], int | None]:
-    """A converter that also accepts `none`."""
+    """Wraps a converter so that it also accepts the word `none`, as None."""
     return lambda text: None if text == "none" else convert(text)
 
 

@@ -55,7 +55,7 @@ def run(call: Call) -> int:
 def serve(config: DaemonConfig) -> int:
     """Runs the daemon. Raises MissingExtra if a package that it needs is not installed."""
     require_server("raftkv serve")
-    gc.disable()  # it takes a sixth of the time of the imports, and finds nothing
+    gc.disable()  # garbage collection would take a sixth of the import time, and finds nothing
     from raftkv.server.main import run as run_daemon
 
     gc.enable()

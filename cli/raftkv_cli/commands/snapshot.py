@@ -53,13 +53,14 @@ def save(call: Call) -> None:
     folder = Path(path) if path != "-" and Path(path).is_dir() else None
     if folder is not None:
         path = str(folder / backup_folder.new_name(is_stale=is_stale))
-        backup_folder.delete_old_parts(folder)  # first, because they may take the room that this backup needs
+        backup_folder.delete_old_parts(folder)  # delete them first, to free space that this backup may need
     elif "--keep" in call.options:
         raise UsageError("--keep needs a folder of backups in the place of FILE")
     if path == "-" and sys.stdout.isatty():
         raise UsageError("a backup is not printed on a terminal: redirect the output, or name a file")
     if path == "-":
-        made = fetch(call, write_bytes, None)  # what ends too early lacks the checksum at its end, and is refused later
+        # A truncated stream lacks the final checksum, so it is rejected when it is read.
+        made = fetch(call, write_bytes, None)
     else:
         writer = BackupWriter(path)
         try:
@@ -76,7 +77,7 @@ def save(call: Call) -> None:
         )
     if path == "-":
         return
-    size_bytes = made["size_bytes"] - TRAILER_BYTES  # that of the store, as `status` shows it
+    size_bytes = made["size_bytes"] - TRAILER_BYTES  # the size of the store alone, as `snapshot status` shows it
     document = {"file": path, "revision": made["revision"], "index": made["index"], "size_bytes": size_bytes}
     document |= {key: made[key] for key in ("cluster_name", "endpoint", "stale")}
     deleted: list[Path] = []
@@ -84,7 +85,8 @@ def save(call: Call) -> None:
         if "--keep" in call.options:
             keep_seconds, newest = call.seconds("--keep"), 0
             if isinstance(call.options["--keep"], BareNumber):
-                newest = int(keep_seconds)  # only what both readings of the number give up is deleted
+                # The number may mean seconds or a count of backups. Delete only what has expired by both meanings.
+                newest = int(keep_seconds)
                 advice = f"so the newest {newest} backups stay; for a time, write {newest}d or {newest}h"
                 write_message(call.verb, f"--keep {keep_seconds:g} has no unit, {advice}")
             kept = backup_folder.delete_expired(
@@ -100,8 +102,8 @@ def save(call: Call) -> None:
 def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None) -> Mapping[str, Any]:
     """Passes a backup to `write`, with its progress on a terminal. Raises RaftKVError."""
     is_stale = call.flag("--stale")
-    # Behind a load balancer, such as a Service of Kubernetes, a new connection may lead to a member without this
-    # backup.
+    # Keep one connection for the whole download. Behind a load balancer, such as a Kubernetes Service, a new connection
+    # may reach a member that does not have this backup.
     with open_client(call.settings, connection_lifetime=CONNECTION_LIFETIME_SECONDS) as client, ProgressLine() as line:
 
         def show(step: str, done_bytes: int, total_bytes: int) -> None:

@@ -20,7 +20,8 @@ def run(call: Call) -> int:
     for name, reason in REQUIRED.items():
         if not call.options.get(name):
             raise UsageError(f"{name} is required: {reason}")
-    # The lighthouse does without torch, but its package would import it, for seconds, to register the init method.
+    # The lighthouse does not need torch. Block the import, which raftkv.torch would attempt in order to register its
+    # init method, and which takes seconds.
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
     from raftkv.torch.lighthouse import Lighthouse
 

@@ -1,6 +1,4 @@
-"""`raftkv torch-proxy`: serves PyTorch's TCPStore protocol to unmodified scripts on this machine, backed by the
-cluster.
-"""
+"""`raftkv torch-proxy`: serves PyTorch's TCPStore protocol to unmodified local scripts, backed by the cluster."""
 
 import asyncio
 import signal
@@ -40,7 +38,8 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     """Serves until SIGINT or SIGTERM."""
     import raftkv
 
-    # The proxy does without torch, but its package would import it, for seconds, to register the init method.
+    # The proxy does not need torch. Block the import, which raftkv.torch would attempt in order to register its init
+    # method, and which takes seconds.
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
     from raftkv.torch.proxy import Proxy
     from raftkv.torch.url import CALL_TIMEOUT_S

@@ -79,7 +79,10 @@ def operation(item: Operation) -> client_txn.Operation:
 
 
 def with_whole_ranges(call: Call, branch: Sequence[Operation], result: TxnResult) -> TxnResult:
-    """Adds the keys of long ranges that the cluster has left out of its answer."""
+    """Fetches the rest of each range that the cluster has truncated in the transaction's response.
+
+    That is possible only if the branch has no writes. Otherwise a warning is printed.
+    """
     reads_only = all(item.verb == "get" for item in branch)
     responses = list(result.responses)
     for number, (item, response) in enumerate(zip(branch, responses, strict=False)):
@@ -89,7 +92,7 @@ def with_whole_ranges(call: Call, branch: Sequence[Operation], result: TxnResult
             range_end = range_end_of(item)
             rest = call.client.range(response.kvs[-1].key + b"\0", range_end, revision=result.revision)
             responses[number] = response._replace(kvs=response.kvs + rest.kvs, more=False)
-        else:  # nobody can read what was there between two operations
+        else:  # the state between two operations of a transaction has no revision at which it could be read
             write_message(
                 "txn",
                 f"operation {number + 1} (get {readable(item.key)}) shows only the first {len(response.kvs)} of "

@@ -13,7 +13,7 @@ def add(call: Call) -> None:
     has_password = not call.flag("--no-password")
     if not has_password and (colon or "--new-user-password" in call.options or call.flag("--empty-password")):
         raise UsageError("--no-password and a password exclude each other")
-    client = call.client  # it prompts for the password of the login first, as sudo does
+    client = call.client  # open the client first, so that the login password is prompted for before the new one
     client.user_add(name, password_for(call, name, given if colon else None) if has_password else None)
     call.show_ok()
 

@@ -1,1 +1,1 @@
-"""`raftkv job work`: a worker that stays and runs the commands of jobs. worker.py begins, docs/workers.md explains."""
+"""`raftkv job work`: a long-running worker that runs the commands of jobs. See worker.py and docs/workers.md."""

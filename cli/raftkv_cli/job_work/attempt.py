@@ -1,4 +1,4 @@
-"""One attempt of a job on this machine: its supervisor is started, told when to stop, and its ending is reported."""
+"""Runs one attempt of a job on this machine: starts its supervisor, tells it when to stop, and reports the outcome."""
 
 import asyncio
 import json
@@ -22,19 +22,26 @@ from raftkv_cli.process_tree import MARK_VARIABLE, with_mark
 SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
 ENDING_BYTES_MAX: Final = 1024 * 1024
 RANKS_LISTED_MAX: Final = 8
-"""Further ranks store the path of their log only after a failure, because all of them write to one key."""
+"""Higher ranks store the path of their log only after a failure, because all ranks write to the same key."""
 GRACE_SHARE_MAX: Final = 0.25
-"""Of a lease's TTL. A lease is renewed with about two thirds left, so the rest is the outage that a job survives."""
+"""The longest grace period before a lease may expire, as a fraction of its TTL.
+
+A lease is renewed when about two thirds of its TTL are left. What the grace period leaves of that time is the longest
+outage that a job survives.
+"""
 KILL_SHARE: Final = 0.05
 KILL_SECONDS_MAX: Final = 2.0
-"""SIGKILL comes so long before a lease may end, because a killed process needs time to go."""
+"""SIGKILL is sent KILL_SHARE of the TTL, but at most this long, before a lease may expire: exiting takes time."""
 TELL_SHARE: Final = 0.05
 TELL_SECONDS_MAX: Final = 1.0
-"""The supervisor learns of a renewal within this time."""
+"""The supervisor is told of a renewal within TELL_SHARE of the TTL, and at most within this time."""
 
 
 def term_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Term:
-    """The latest times that leave no process when the first lease may end. `validities`: as `Started` has them."""
+    """Returns the latest times for SIGTERM and SIGKILL that leave no process when the first lease may expire.
+
+    `validities` has a pair for each lease: the seconds for which it is certainly still valid, and its TTL.
+    """
     stops, kills = [], []
     for valid_for, ttl in validities:
         kills.append(now + valid_for - min(KILL_SHARE * ttl, KILL_SECONDS_MAX))
@@ -43,7 +50,10 @@ def term_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds
 
 
 def why_taken(started: Job, now: Job) -> str:
-    """What has ended the attempt that began with `started`, by the job's history. Empty if it does not say."""
+    """Returns why the attempt was ended, according to the job's history, or "" if the history does not say.
+
+    `started` is the job as it was when the attempt began, and `now` is the job as it is now.
+    """
     later = now.history[now.history.index(started.history[-1]) + 1 :] if started.history[-1] in now.history else []
     for entry in later:
         if entry["state"] != RUNNING:
@@ -52,7 +62,7 @@ def why_taken(started: Job, now: Job) -> str:
 
 
 class Setup(NamedTuple):
-    """What is the same for all jobs of a worker."""
+    """The settings and state that all jobs of a worker share."""
 
     machine: str
     worker: str
@@ -64,11 +74,11 @@ class Setup(NamedTuple):
     stopping: asyncio.Event
     say: Callable[[str], None]
     guards: Sequence[int] = ()
-    """The descriptors of guards.py. Each supervisor keeps them open, so they last as long as any job."""
+    """The sockets of guards.py. Each supervisor inherits them, so they stay bound for as long as any job runs."""
 
 
 class Attempt:
-    """`run` returns only when no process of the job is left, because its devices are free from then on."""
+    """One attempt of a job. `run` returns only when all its processes have exited, because that frees its devices."""
 
     def __init__(self, setup: Setup, started: Started) -> None:
         self._setup = setup
@@ -83,7 +93,8 @@ class Attempt:
             await self._run_and_report()
         except RaftKVError as error:  # the job was cancelled just now, or an outage has outlasted the claim
             self._say(f"its end was not recorded: {error.message}")
-        # Only now: a worker that is killed while it reports leaves the leases to the next one.
+        # Remove the record last. If this worker is killed while it reports, the next worker needs the record to revoke
+        # the leases.
         await asyncio.to_thread(self._record.remove)
 
     async def _run_and_report(self) -> None:
@@ -97,21 +108,24 @@ class Attempt:
             await self._claim.nack()
             return
         self._say(f"attempt {self._claim.job.attempt} starts, with its output in {self._log_path}")
-        # The command does not wait for this, so an outage does not delay it.
+        # Store the log's path in the background, so that an outage does not delay the start of the command.
         listing = asyncio.create_task(self._store_log() if self._claim.rank < RANKS_LISTED_MAX else asyncio.sleep(0))
         try:
             ending = await self._supervised(words)
-            self._claim._on_work_ended()  # an outage delays the entries of the log, which come before the report
+            # Tell the claim now that the work has ended. The log entries are stored before the report, and an outage
+            # can delay them.
+            self._claim._on_work_ended()
         finally:
             await listing
         await self._report(ending)
 
     async def _supervised(self, words: list[str]) -> Ending:
+        """Runs the command under a supervisor process, and returns how it ended once all its processes are gone."""
         setup, record = self._setup, self._record
         held = Held(self._started.queue, setup.worker, self._started.leases)
         try:
             descriptor = await asyncio.to_thread(record.create, held)
-        except OSError as error:  # the supervisor ends the job of a killed worker all the same
+        except OSError as error:  # go on without a record: the supervisor still ends the job if this worker is killed
             self._say(f"cannot write to {setup.state}: {error.strerror}; after a crash, the job waits for --ttl")
             descriptor = -1
         try:
@@ -140,10 +154,11 @@ class Attempt:
             for task in tasks:
                 task.cancel()
             supervisor.stdin.close()
+        # Without a complete line the supervisor has failed, so the job's processes must be ended from here.
         if not line.endswith(b"\n"):
             await asyncio.to_thread(record.end_processes, setup.grace_seconds)
             return Ending(problem=f"the process that supervises the job has ended with {await supervisor.wait()}")
-        with suppress(TimeoutError):  # it may hang on the disk of the log
+        with suppress(TimeoutError):  # the supervisor may hang on the disk of the log file
             await asyncio.wait_for(supervisor.wait(), 1.0)
         return Ending(*json.loads(line))
 
@@ -160,10 +175,11 @@ class Attempt:
         return Order(words, directory, environment, self._log_path, *times, descriptor, setup.memory_events_path)
 
     def _term(self) -> Term:
-        # The clock is read first, so a pause of this process can only make the term shorter.
+        # The clock is read before the validities, so a pause of this process can only make the deadlines earlier.
         return term_of(lease_clock(), self._started.validities(), self._setup.grace_seconds)
 
     async def _tell_renewals(self, orders: asyncio.StreamWriter) -> None:
+        """Sends the supervisor new deadlines whenever they have moved, as they do when a lease is renewed."""
         pause = min(TELL_SECONDS_MAX, *(TELL_SHARE * ttl for _, ttl in self._started.validities()))
         told = Term(0.0, 0.0)
         while not orders.is_closing():
@@ -178,6 +194,11 @@ class Attempt:
         orders.write(b"stop %f\n" % self._setup.grace_seconds)
 
     async def _interrupt(self, orders: asyncio.StreamWriter) -> None:
+        """Tells the supervisor to stop when the job is interrupted.
+
+        If the interruption gives notice, the job has that long to exit. Without notice, or once the claim is lost, it
+        has the worker's grace period.
+        """
         self._interruption = interruption = await self._started.interrupted()
         if not interruption.is_lost and interruption.seconds is not None:
             orders.write(b"stop %f\n" % interruption.seconds)
@@ -185,10 +206,12 @@ class Attempt:
         orders.write(b"stop %f\n" % self._setup.grace_seconds)
 
     async def _report(self, ending: Ending) -> None:
+        """Reports the attempt to the cluster as succeeded, failed or given back."""
         claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
         if ending.log_problem:
             self._say(f"output is missing in {self._log_path}: {ending.log_problem}")
-        # The code does not say who wanted the end: a stopped training may exit with 0.
+        # Check first whether the command was stopped. Its exit code does not show that: a training script that is
+        # stopped may exit with 0.
         if ending.was_stopped and interruption is not None and not interruption.is_lost:
             cause = interruption.reason
         elif (interruption is not None and interruption.is_lost) or ending.was_overdue:
@@ -212,11 +235,14 @@ class Attempt:
             self._say("succeeded")
 
     async def _report_taken(self, ending: Ending) -> None:
-        """After a cancel, a limit or an outage. The job is given back if the claim is still valid."""
+        """Reports an attempt that a cancellation, a limit or an outage has ended.
+
+        The job is given back if the claim is still valid.
+        """
         claim, reason = self._claim, ""
-        if ending.was_overdue:  # said at once, because the cluster may be away
+        if ending.was_overdue:  # print this first, because the cluster may be unreachable
             self._say("was stopped: its lease was not renewed in time (--ttl)")
-        # This comes first, because it also records a limit that has run out.
+        # Call `nack` before reading the reason from the history, because it also records a limit that has run out.
         with suppress(FencingTokenStale, JobNotFound):
             await claim.nack()
         try:
@@ -233,8 +259,8 @@ class Attempt:
         try:
             await store_log(self._claim, self._setup.machine, self._log_path, last_lines=lines, problem=problem)
         except FencingTokenStale:
-            pass  # the report says what has ended the claim
-        except RaftKVError as error:  # as above the quota; the job's state matters more, and is reported next
+            pass  # the report that follows says why the claim has ended
+        except RaftKVError as error:  # for example over quota; the job's state matters more, and is reported next
             self._say(f"the path and the last lines of its output were not stored: {error.message}")
 
     def _say(self, text: str) -> None:

@@ -20,7 +20,7 @@ _CHILD_KILLED: Final = re.compile(r"SIGKILL|\bKilled\b")
 
 
 def cause_of(ending: Ending) -> str:
-    """Empty after a success."""
+    """Returns why the command failed, in one line, or "" if it succeeded."""
     if ending.problem or not ending.code:
         return ending.problem
     number = -ending.code if ending.code < 0 else ending.code - SIGNALLED
@@ -36,6 +36,6 @@ def cause_of(ending: Ending) -> str:
 
 
 def last_lines(tail: str) -> str:
-    """As a terminal would show them: of a progress bar only its last state."""
+    """Returns the last lines of the output without colours. A progress bar is reduced to its final state."""
     lines = [line.rstrip("\r").rpartition("\r")[2] for line in _COLOURS.sub("", tail).rstrip().split("\n")]
     return "\n".join(line[:LINE_LETTERS_MAX] for line in lines[-LINES_MAX:])

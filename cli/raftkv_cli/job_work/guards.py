@@ -1,7 +1,8 @@
-"""Keeps two workers of one host from having the same name in one cluster, or the same GPU.
+"""Prevents two workers on one host from using the same name in one cluster, or the same GPU.
 
-A guard is a name in Linux's abstract namespace of sockets. Unlike a file, it is the same for all users and needs no
-directory, and it ends with the last process that has it open. The socket never listens. Other systems have no guards.
+A guard is a socket that is bound to a name in Linux's abstract namespace, and never listens. Unlike a lock file, the
+name is shared by all users, needs no directory, and disappears when the last process closes the socket. On other
+systems there are no guards.
 """
 
 import asyncio
@@ -17,14 +18,18 @@ from raftkv_cli.exit_codes import Failed
 
 TRIES: Final = 20
 PAUSE_SECONDS: Final = 0.05
-"""A worker that has just been stopped, or the last of its supervisors, may need a moment to go."""
+"""The pause between tries. A worker that was just stopped, or its last supervisor, may need a moment to exit."""
 
 
 def guards_of(members: Iterable[Member], name: str, gpus: Mapping[str, str]) -> dict[str, str]:
-    """What a worker must have to itself, and the error if it cannot. `gpus`: the device's name for each UUID."""
+    """Maps the name of each guard that a worker needs to the error message for when the guard is taken.
+
+    `gpus` maps the UUID of each GPU to its device name.
+    """
     ending = "or the jobs of a killed one are still ending"
     same_name = f"another worker named {name} runs on this host, {ending}: stop it, or give this one its own --name"
-    # Two workers have the same cluster if they know a common member, whatever their endpoints are.
+    # There is one guard for each member: two workers use the same cluster if they have a member in common, whatever
+    # their endpoints are.
     found = {f"name {each.name} {each.peer_address} {each.address} {name}": same_name for each in members}
     for uuid, device in gpus.items():
         found[f"gpu {uuid}"] = (
@@ -35,7 +40,7 @@ def guards_of(members: Iterable[Member], name: str, gpus: Mapping[str, str]) -> 
 
 
 async def take(guards: Mapping[str, str], opened: ExitStack) -> list[int]:
-    """Returns their descriptors, which `opened` closes. Raises Failed."""
+    """Binds all guards, and returns their descriptors, which `opened` closes. Raises Failed if one is taken."""
     if not sys.platform.startswith("linux"):
         return []
     return [await _take(what, refusal, opened) for what, refusal in guards.items()]

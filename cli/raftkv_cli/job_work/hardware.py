@@ -1,4 +1,4 @@
-"""What this machine has for jobs: cores, memory, GPUs, and an address."""
+"""Detects what this machine offers to jobs: cores, memory, GPUs, and a network address."""
 
 import os
 import re
@@ -21,7 +21,10 @@ NO_DEVICES: Final = 6
 def find_resources(
     given: Mapping[str, object], environment: Mapping[str, str], read: Read = read_text
 ) -> tuple[dict[str, object], list[str]]:
-    """The machine's resources, where `given` has no others, and its devices. Raises UsageError and Failed."""
+    """Returns the machine's resources and its GPU devices. Entries of `given` override the detected ones.
+
+    Raises UsageError and Failed.
+    """
     for name in ("cpu", "mem_gb", "gpu"):
         if isinstance(given.get(name), str):
             raise UsageError(f"--resources {name}={given[name]}: {name} is a number; name a model as gpu_model=a100")
@@ -33,7 +36,10 @@ def find_resources(
 
 
 def cores(read: Read) -> float:
-    """Those that this process may run on, or the quota of its control group. At least one, which a plain job takes."""
+    """Returns the number of cores that this process may use, limited by the CPU quota of its control groups.
+
+    The result is at least 1, which is what a job without stated resources needs.
+    """
     limits: list[float] = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     for folder in folders_of("cpu", read):
         version_1 = f"{read(f'{folder}/cpu.cfs_quota_us')} {read(f'{folder}/cpu.cfs_period_us')}"
@@ -49,14 +55,17 @@ def memory_gb(read: Read) -> float:
 
 
 def memory_events_path(read: Read = read_text) -> str:
-    """The file that counts the kills for lack of memory among the fewest processes that include the jobs."""
+    """Returns the file that counts OOM kills in the innermost control group, or else in the whole machine."""
     names = ("memory.events", "memory.oom_control")
     paths = (f"{folder}/{name}" for folder in reversed(folders_of("memory", read)) for name in names)
     return next((path for path in paths if "oom_kill " in (read(path) or "")), "/proc/vmstat")
 
 
 def find_devices(wanted: object, environment: Mapping[str, str]) -> tuple[list[str], str]:
-    """The GPUs as CUDA_VISIBLE_DEVICES names them, and their model if they have the same one."""
+    """Returns the GPUs as CUDA_VISIBLE_DEVICES names them, and their model, or "" unless all have the same model.
+
+    `wanted` is the number of GPUs given with --resources, or None.
+    """
     if wanted is not None and not (isinstance(wanted, int) and wanted >= 0):
         raise UsageError(f"--resources gpu={wanted}: a worker has a whole number of GPUs")
     visible = environment.get("CUDA_VISIBLE_DEVICES")
@@ -85,9 +94,13 @@ def find_devices(wanted: object, environment: Mapping[str, str]) -> tuple[list[s
 
 
 def real_gpus(devices: Sequence[str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Those of the devices that nvidia-smi knows, by UUID, because a GPU has several names. Pretended ones are left."""
+    """Maps UUID to device name for those `devices` that nvidia-smi knows.
+
+    The UUID identifies a GPU, which can have several names. Devices that are only declared with --resources are
+    omitted.
+    """
     uuids: list[str] = []
-    with suppress(Failed):  # `find_devices` has accepted that
+    with suppress(Failed):  # `find_devices` has already decided that this failure is tolerable
         uuids = [line.strip() for line in (installed_gpus(environment, "uuid") if devices else None) or ()]
     found = {}
     for device in devices:
@@ -100,7 +113,7 @@ def real_gpus(devices: Sequence[str], environment: Mapping[str, str]) -> dict[st
 
 
 def installed_gpus(environment: Mapping[str, str], field: str = "name") -> list[str] | None:
-    """Their product names, or another field. None without nvidia-smi. Raises Failed."""
+    """Returns a field of each GPU from nvidia-smi, or None if nvidia-smi is not installed. Raises Failed."""
     words = ["nvidia-smi", f"--query-gpu={field}", "--format=csv,noheader"]
     advice = "repair it, or say how many GPUs there are, as --resources gpu=0"
     try:
@@ -125,7 +138,10 @@ def model_of(product: str) -> str:
 
 
 def own_address(endpoints: Sequence[str]) -> str:
-    """The address from which this machine reaches the cluster, or else its name, which other machines may not know."""
+    """Returns the local address from which this machine reaches the cluster.
+
+    If there is only a loopback address or none, returns the host name, which other machines may be unable to resolve.
+    """
     for endpoint in endpoints:
         host, _, port = endpoint.rpartition("://")[2].rpartition(":")
         with suppress(OSError, ValueError):

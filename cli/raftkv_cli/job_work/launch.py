@@ -1,4 +1,4 @@
-"""What a job is started with: the words of its command, its variables, and the name of its log file."""
+"""Builds what a job is started with: its command line, its environment variables, and the path of its log file."""
 
 import json
 import os
@@ -15,12 +15,16 @@ if TYPE_CHECKING:
 
 NAME_LETTERS_MAX: Final = 150
 OWN_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
-"""Any of these variables may be a login of the worker, or name a file with one."""
+"""Jobs do not inherit variables with these prefixes, which may hold the worker's credentials or a path to them."""
 OF_THE_SERVICE: Final = ("CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET", "STATE_DIRECTORY", "JOURNAL_STREAM")
+"""Variables that systemd sets for the worker's own service. Jobs do not inherit them."""
 
 
 def command_of(payload: str) -> list[str]:
-    """Text is a line for the shell, and a JSON list has the words of a command. Raises ValueError for all else."""
+    """Converts a job's payload to a command. Text is run by the shell, and a JSON list is the argument vector.
+
+    Raises ValueError for any other payload.
+    """
     try:
         value = json.loads(payload)
     except (ValueError, RecursionError):
@@ -40,7 +44,7 @@ def command_of(payload: str) -> list[str]:
 
 
 def shared_variables(environment: Mapping[str, str], settings: Settings, password: str) -> dict[str, str]:
-    """The variables of the worker that all jobs get. They say where the cluster is, but have no login."""
+    """Returns the environment that all jobs inherit. It names the cluster, but has none of the worker's credentials."""
 
     def has_password(value: str) -> bool:
         logins = (password, f"{settings.user}:{password}")
@@ -58,13 +62,13 @@ def shared_variables(environment: Mapping[str, str], settings: Settings, passwor
         found["RAFTKV_CACERT"] = os.path.abspath(settings.tls.ca_file)
     if settings.tls is not None and not settings.tls.verify:
         found["RAFTKV_INSECURE_SKIP_TLS_VERIFY"] = "true"
-    # A Python program that is killed would otherwise take its last lines with it.
+    # Without PYTHONUNBUFFERED, a Python program that is killed loses its last lines of output.
     return {"PYTHONUNBUFFERED": "1", **found}
 
 
 def job_variables(started: "Started") -> dict[str, str]:
     claim, job = started.claim, started.claim.job
-    # A job for one machine gets a port, too: two of them on one machine would both take torch's default port.
+    # A single-machine job gets its own port too, or two such jobs on one machine would both bind torch's default port.
     torch = {"MASTER_ADDR": started.addresses[0] if job.workers > 1 else "127.0.0.1", "MASTER_PORT": started.port}
     found = {
         **torch,
@@ -86,7 +90,7 @@ def job_variables(started: "Started") -> dict[str, str]:
 
 
 def log_path(logs: str, started: "Started") -> str:
-    """The token makes it unique, because the number of an attempt comes again after a retry."""
+    """Returns the path of an attempt's log. It includes the token, because attempt numbers repeat after a retry."""
     claim = started.claim
     rank = f".rank{claim.rank}" if claim.job.workers > 1 else ""
     name = f"{file_name(claim.id)}.{claim.job.attempt}{rank}.{claim.token}.log"
@@ -94,7 +98,7 @@ def log_path(logs: str, started: "Started") -> str:
 
 
 def file_name(text: str) -> str:
-    """One part of a path for any text. It is neither hidden nor like an option, and differs for different texts."""
+    """Converts any text to a file name that is unique to it, is not hidden, and does not look like an option."""
     data = text.encode(errors="surrogateescape")
     name = quote(data, safe="")
     if name.startswith((".", "-", "~")):

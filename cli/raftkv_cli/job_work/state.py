@@ -1,7 +1,8 @@
-"""The worker's state directory: a lock, and a record of each running job, by which the next worker cleans up.
+"""The worker's state directory: a lock file, and a record of each running job for cleaning up after a crash.
 
-A record is named after the mark of the job's processes (process_tree.py). Its first line is what the job holds, and the
-second one has the pid and the identity of the command. The job's supervisor holds a lock on it while it runs.
+A record is a file named after the mark of the job's processes (process_tree.py). Its first line is a `Held` in JSON.
+Its second line has the pid and the identity (`identity_of`) of the command. The job's supervisor holds a lock on the
+file for as long as it runs.
 """
 
 import fcntl
@@ -30,7 +31,7 @@ class Held(NamedTuple):
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Makes the directory, and keeps other workers out of it. Raises Failed."""
+    """Creates the directory, and locks it against other workers during the block. Raises Failed."""
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -60,7 +61,7 @@ def records_in(directory: Path) -> "list[Record]":
 
 
 class Record:
-    """That of one attempt. All methods wait for the disk."""
+    """The record file of one attempt. All methods block on disk I/O."""
 
     def __init__(self, directory: Path, mark: str) -> None:
         self.mark = mark
@@ -68,7 +69,7 @@ class Record:
         self.result_path = directory / f"{mark}.result"
 
     def create(self, held: Held) -> int:
-        """Returns its descriptor, which has the lock. Raises OSError."""
+        """Creates and locks the file. Returns the descriptor that holds the lock. Raises OSError."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         try:
@@ -80,12 +81,12 @@ class Record:
         return descriptor
 
     def held(self) -> Held | None:
-        with suppress(OSError, ValueError, LookupError, TypeError):  # a power cut leaves any part of a file
+        with suppress(OSError, ValueError, LookupError, TypeError):  # after a power cut the file may be incomplete
             return Held(*json.loads(self._path.read_bytes().splitlines()[0]))
         return None
 
     def is_supervised(self) -> bool:
-        """Whether its supervisor still runs."""
+        """Whether the job's supervisor is still running, which its lock on the file shows."""
         with suppress(FileNotFoundError), open(self._path, "r+b") as file:
             return not try_lock(file.fileno())
         return False
@@ -98,7 +99,7 @@ class Record:
             time.sleep(process_tree.POLL_SECONDS)
 
     def _group(self) -> int:
-        """The job's process group. 0 unless the command still runs, because another process may have its pid now."""
+        """Returns the job's process group, or 0 if the command has exited: its pid may have been reused since."""
         with suppress(OSError, ValueError, LookupError):
             pid, identity = self._path.read_text().splitlines()[1].split()
             if identity_of(int(pid)) == identity:
@@ -106,7 +107,7 @@ class Record:
         return 0
 
     def result(self) -> str:
-        """What the job has written to its result file. More than the cluster takes is not read."""
+        """Returns the content of the job's result file, reading at most one byte more than RESULT_BYTES_MAX."""
         with suppress(OSError), open(os.open(self.result_path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             return (file.read(RESULT_BYTES_MAX + 1) or b"").decode(errors="replace").strip()
         return ""

@@ -1,11 +1,11 @@
-"""The process between the worker and the command of one job. It outlives a killed worker, and then ends the job.
+"""The supervisor: a process between the worker and one job's command. It ends the job if the worker is killed.
 
-It adopts every process of the job that loses its parent (Linux: PR_SET_CHILD_SUBREAPER), so the job has ended when this
-process has no child. It also writes the job's output, so a slow or full disk cannot hold up the worker.
+The supervisor adopts the job's orphaned processes (Linux: PR_SET_CHILD_SUBREAPER), so the job has ended when the
+supervisor has no children. It also writes the job's log file, so a slow or full disk cannot block the worker.
 
-The first line of its standard input is an `Order`. Each further one is `stop SECONDS`, with a grace, or `term STOP_AT
-KILL_AT` after a renewal. So a job ends in time also if its worker is frozen. Its only output is an `Ending`. It imports
-little, so that it starts fast.
+The first line on stdin is an `Order`. Each further line is `stop SECONDS`, with a grace period, or `term STOP_AT
+KILL_AT`, with new deadlines after a lease renewal. The deadlines end a job in time even if its worker is frozen. The
+only output is an `Ending`. This module imports little, so that it starts fast.
 """
 
 import json
@@ -27,21 +27,21 @@ CHUNK_BYTES: Final = 64 * 1024
 CHUNKS_MAX: Final = 64
 TAIL_BYTES: Final = 32 * 1024
 DISK_SECONDS: Final = 10.0
-"""Output is dropped when the disk has taken none for so long."""
+"""Output is dropped once the disk has accepted none for this long."""
 MEMORY_KILL_SECONDS: Final = 60.0
-"""A launcher such as torchrun ends up to so long after the kernel has killed one of its processes."""
+"""A launcher such as torchrun can take this long to exit after the kernel has killed one of its processes."""
 NEVER: Final = float("inf")
 LOOK_SECONDS: Final = 0.5
-"""Timers stand still while the machine is suspended, so it looks at the clock this often."""
+"""The clock is polled at this interval, because timers do not advance while the machine is suspended."""
 
 
 def lease_clock() -> float:
-    """As that of raftkv.client.process.clock: the same in all processes, and it counts a suspension."""
+    """Reads the clock of raftkv.client.process.clock, which all processes share and which advances during a suspend."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Term(NamedTuple):
-    """When a job is ended unless its leases are renewed, by `lease_clock`."""
+    """When a job gets SIGTERM and SIGKILL unless its leases are renewed, by `lease_clock`. Unrelated to Raft's term."""
 
     stop_at: float
     kill_at: float
@@ -55,11 +55,14 @@ class Order(NamedTuple):
     environment: dict[str, str]
     log_path: str
     grace_seconds: float
-    """For the processes that the command leaves running, and after the worker was killed."""
+    """The time between SIGTERM and SIGKILL, unless a `stop` line gives another.
+
+    It applies, for example, to processes that the command leaves running, and after the worker was killed.
+    """
     term: tuple[float, float]
-    """The first `Term`."""
+    """The initial deadlines, as a `Term`."""
     record_descriptor: int
-    """The job's open file in the state directory (state.py), or -1."""
+    """The descriptor of the job's record in the state directory (state.py), or -1."""
     memory_events_path: str
     """A file with the line `oom_kill NUMBER`."""
 
@@ -72,19 +75,19 @@ class Ending(NamedTuple):
     problem: str = ""
     """Why there is no exit code."""
     was_stopped: bool = False
-    """The command was told to end, so its exit code says nothing."""
+    """The command was told to stop, so its exit code does not show whether it finished its work."""
     had_memory_kill: bool = False
-    """Shortly before, the kernel has killed a process for lack of memory."""
+    """The kernel killed some process for lack of memory shortly before the command exited."""
     tail: str = ""
     """The end of the output."""
     log_problem: str = ""
     """Why output is missing in the log file."""
     was_overdue: bool = False
-    """It was stopped at the end of its `Term`."""
+    """The command was stopped because its leases were not renewed before the deadline."""
 
 
 class Orders:
-    """What the worker says after the first line."""
+    """Reads the lines that the worker sends after the `Order`."""
 
     def __init__(self, order: Order) -> None:
         self.term = Term(*order.term)
@@ -93,7 +96,10 @@ class Orders:
         self._rest = b""
 
     def read(self) -> list[float]:
-        """Takes what has arrived, and returns the graces of the orders to stop."""
+        """Reads the available lines, updates the deadlines, and returns the grace period of each `stop` line.
+
+        End of file means that the worker is gone, and counts as a `stop` with the default grace period.
+        """
         told = os.read(0, CHUNK_BYTES)
         self.is_open = bool(told)
         *lines, self._rest = (self._rest + told).split(b"\n")
@@ -107,13 +113,13 @@ class Orders:
 
 
 class Output:
-    """Copies a pipe to the log file, and keeps its end in memory. What the disk does not take is dropped."""
+    """Copies a pipe to the log file, and keeps the tail in memory. Output that the disk does not accept is dropped."""
 
     def __init__(self, pipe: int, path: str) -> None:
         self.tail = b""
         self.problem = ""
         self._chunks: queue.Queue[bytes | None] = queue.Queue(CHUNKS_MAX)
-        self._chunks.put(b"")  # a job without output has a file, too
+        self._chunks.put(b"")  # create the file even if the job prints nothing
         self._writer = threading.Thread(target=self._write, args=(path,), daemon=True)
         self._writer.start()
         threading.Thread(target=self._read, args=(pipe,), daemon=True).start()
@@ -137,7 +143,7 @@ class Output:
     def _write(self, path: str) -> None:
         file = -1
         while (chunk := self._chunks.get()) is not None:
-            try:  # each chunk is a new try, because the disk may have been mounted or cleared meanwhile
+            try:  # try again with each chunk, because the disk may have been mounted or freed meanwhile
                 if file < 0:
                     os.makedirs(os.path.dirname(path), exist_ok=True)
                     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
@@ -148,7 +154,7 @@ class Output:
 
 
 class MemoryKills:
-    """When the kernel last killed a process for lack of memory. Its counter does not say which process."""
+    """Tracks when the kernel last killed a process for lack of memory. The counter does not say which process."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -156,7 +162,7 @@ class MemoryKills:
         self._last_at = -NEVER
 
     def is_recent(self) -> bool:
-        """Call it every few seconds."""
+        """Whether there was a kill within MEMORY_KILL_SECONDS. Call it every few seconds: a kill is dated when seen."""
         if (count := self._read()) > self._count:
             self._count, self._last_at = count, time.monotonic()
         return time.monotonic() - self._last_at < MEMORY_KILL_SECONDS
@@ -168,7 +174,7 @@ class MemoryKills:
 
 
 class Tree:
-    """The command and all that it has started."""
+    """The command and all its descendants."""
 
     def __init__(self, leader: int, is_adopting: bool) -> None:
         self._leader = leader
@@ -176,12 +182,13 @@ class Tree:
         self.code: int | None = None
 
     def is_running(self) -> bool:
-        """Collects the processes that have ended, and returns whether one is left."""
+        """Reaps the processes that have exited, and returns whether any is still running."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._leader and self.code is None:
                     self.code = os.waitstatus_to_exitcode(ended[1])
         except ChildProcessError:
+            # Without adoption, orphans are not our children, so probe the process group. No process has the mark "-".
             return not self._is_adopting and process_tree.send(self._leader, "-", 0)
         return True
 
@@ -193,7 +200,7 @@ class Tree:
         for pid in process_tree.all_pids():
             with suppress(OSError, IndexError):  # it has ended
                 children.setdefault(int(process_tree.status(pid)[1]), []).append(pid)
-        # Parents come first: a script whose program has ended would go on with its next line.
+        # Signal parents before their children. Otherwise a script could see its child exit and run its next line.
         found = children.pop(os.getpid(), [])
         for pid in found:
             found.extend(children.pop(pid, ()))
@@ -203,7 +210,10 @@ class Tree:
 
 
 def supervise(order: Order, signals: int) -> Ending:
-    """`signals`: a pipe with the numbers of the signals that this process gets."""
+    """Runs the command, and returns when all its processes have exited.
+
+    `signals` is a pipe that delivers the numbers of the signals that this process receives.
+    """
     orders = Orders(order)
     if lease_clock() >= orders.term.stop_at:
         return Ending(was_stopped=True, was_overdue=True)
@@ -226,6 +236,8 @@ def supervise(order: Order, signals: int) -> Ending:
     with suppress(OSError):  # there is no record, or its disk is full
         os.write(order.record_descriptor, f"{child.pid} {identity_of(child.pid)}\n".encode())
     output, tree = Output(reading, order.log_path), Tree(child.pid, is_adopting)
+    # `kill_at` is NEVER until the job has been sent SIGTERM. In each round, every reason to stop the job adds its grace
+    # period to `graces`, and the earliest deadline wins.
     kill_at, was_stopped, had_kill, is_late = NEVER, False, False, False
     while True:
         pause, due_at = (LOOK_SECONDS, orders.term.stop_at) if kill_at == NEVER else (0.1, NEVER)
@@ -242,14 +254,15 @@ def supervise(order: Order, signals: int) -> Ending:
         if not tree.is_running():
             break
         if tree.code is not None and kill_at == NEVER:
-            graces.append(order.grace_seconds)  # what the command has left running would keep its devices
+            # End what the command has left running, which would keep using the devices.
+            graces.append(order.grace_seconds)
         if graces:
-            if kill_at == NEVER:  # only once: a second signal could end a program while it writes its checkpoint
+            if kill_at == NEVER:  # send SIGTERM only once: a second one could interrupt the writing of a checkpoint
                 tree.send(signal.SIGTERM)
                 tree.send(signal.SIGCONT)
             kill_at = min(kill_at, lease_clock() + min(graces))
         if kill_at != NEVER and lease_clock() >= min(kill_at, orders.term.kill_at):
-            tree.send(signal.SIGKILL)  # again and again: a process may have started another one meanwhile
+            tree.send(signal.SIGKILL)  # repeated in every round, because a process may have forked meanwhile
     output.finish()
     assert tree.code is not None, "the command is a child of this process"
     return Ending(tree.code, "", was_stopped, had_kill, output.tail.decode(errors="replace"), output.problem, is_late)
@@ -263,13 +276,16 @@ def start_problem(order: Order, error: OSError | ValueError) -> str:
 
 
 def identity_of(pid: int) -> str:
-    """What tells a process from every later one with its pid, also after a reboot. Raises OSError."""
+    """Returns the boot id and start time of a process, which tell it from any later one with its pid.
+
+    Raises OSError.
+    """
     with open("/proc/sys/kernel/random/boot_id") as file:
         return f"{file.read().strip()}/{int(process_tree.status(pid)[19])}"
 
 
 def prctl(option: int, value: int) -> bool:
-    """Returns whether the system has set this option of the process."""
+    """Sets an option of this process with prctl(2). Returns whether that succeeded; always False except on Linux."""
     if not sys.platform.startswith("linux"):
         return False
     import ctypes
@@ -282,7 +298,7 @@ def adopt_orphans() -> bool:
 
 
 def prefer_as_victim() -> None:
-    """Without memory, the kernel should kill a job and not the worker."""
+    """Raises this process's OOM score, so that the kernel kills a job rather than the worker when memory runs out."""
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")
 
@@ -293,11 +309,11 @@ def main() -> None:
     signal.set_wakeup_fd(wake_up, warn_on_full_buffer=False)
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, lambda *_: None)
-    # Without a buffer, which could take the next line with it.
+    # Read unbuffered: a buffer could swallow the next line, which `Orders` reads from the descriptor.
     with open(0, "rb", buffering=0, closefd=False) as orders:
         line = orders.readline()
     if line.endswith(b"\n"):  # otherwise the worker was killed
         ending = supervise(Order(*json.loads(line)), signals)
         with suppress(BrokenPipeError):
             print(json.dumps(ending), flush=True)
-    os._exit(0)  # a thread may hang on the disk of the log
+    os._exit(0)  # skip the interpreter's shutdown, because a thread may hang on the disk of the log file

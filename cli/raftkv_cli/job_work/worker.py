@@ -1,4 +1,4 @@
-"""The worker's process: it cleans up after its predecessor, then runs the jobs that its `Machine` gets."""
+"""The worker process: cleans up after a previous worker, then runs the jobs that its `Machine` is assigned."""
 
 import asyncio
 import logging
@@ -35,7 +35,7 @@ PR_SET_DUMPABLE: Final = 4
 
 
 def work(call: Call, given: Mapping[str, object]) -> None:
-    """`given`: the resources of the command line. Raises UsageError, Failed and RaftKVError."""
+    """Runs the worker. `given` has the resources from --resources. Raises UsageError, Failed and RaftKVError."""
     queues = list(dict.fromkeys(call.parts("--queue"))) if "--queue" in call.options else ["jobs"]
     if not queues or not all(queues):
         raise UsageError("--queue is empty")
@@ -49,7 +49,8 @@ def work(call: Call, given: Mapping[str, object]) -> None:
     resources, devices = hardware.find_resources(given, os.environ)
     arguments = client_arguments(call.settings)
     if arguments["password"]:
-        prctl(PR_SET_DUMPABLE, 0)  # jobs run as the same user, who could otherwise read /proc/PID/environ
+        # Jobs run as the same user, and could otherwise read the password in /proc/PID/environ.
+        prctl(PR_SET_DUMPABLE, 0)
     if is_etcd(call.settings):
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # as in connect.py
     options = {
@@ -79,13 +80,16 @@ def work(call: Call, given: Mapping[str, object]) -> None:
 
 
 def state_directory(given: str, name: str) -> Path:
-    """By default it is not below the logs, whose disk may be full, missing, or shared with other machines."""
+    """Returns the state directory. The default is not below --logs, whose disk may be full, missing or shared."""
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     return Path(given or Path(home, "raftkv", "workers", launch.file_name(name))).absolute()
 
 
 def log_directory(given: str) -> str:
-    """Makes it. Raises Failed, because a misspelled path would lose the output of every job."""
+    """Creates the log directory, and returns its absolute path.
+
+    Raises Failed if it is not writable, because a misspelled path would lose the output of every job.
+    """
     try:
         os.makedirs(given, exist_ok=True)
     except OSError as error:
@@ -103,7 +107,8 @@ async def serve(
     idle_timeout: float | None,
     opened: ExitStack,
 ) -> None:
-    # First, because it does not need the cluster. The lease of a killed worker lasts for two thirds of its TTL or so.
+    # End the old jobs first, because that works without the cluster. The grace period is at most half the TTL, because
+    # the lease of a killed worker lasts for only about two thirds of it.
     records = await end_old_jobs(setup, min(setup.grace_seconds, options["ttl"] / 2))
     gpus = hardware.real_gpus(options["devices"], os.environ)
     async with raftkv.AsyncClient(**arguments, lease_process=False) as kv:
@@ -126,7 +131,7 @@ async def serve(
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:
-    """Returns the records that an earlier worker has left, when no process of their jobs runs any more."""
+    """Ends the processes of the jobs that a previous worker has left, and returns the records of those jobs."""
     records = state.records_in(setup.state)
     if records:
         left = "1 job: waiting until its" if len(records) == 1 else f"{len(records)} jobs: waiting until their"
@@ -139,12 +144,16 @@ async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]
 
 
 async def free_old_jobs(kv: raftkv.AsyncClient, records: list[state.Record]) -> None:
-    """Revokes their leases, so that they need not wait for --ttl, and removes the records. Raises RaftKVError."""
+    """Revokes the leases of a previous worker's jobs, and removes their records. Raises RaftKVError.
+
+    The jobs can then run again without waiting for --ttl.
+    """
     found = [held for record in records if (held := record.held()) is not None]
     leases: set[int] = set()
     for name in {held.queue for held in found}:
-        with suppress(PermissionDenied):  # the worker has another user now
-            # A cluster that was created again gives the same ids to other leases, but does not know that worker.
+        with suppress(PermissionDenied):  # this worker may log in as another user than the previous one
+            # Revoke only if the cluster knows the old worker. A cluster that was created anew may have given the same
+            # ids to unrelated leases.
             known = {worker.name for worker in await kv.jobs(name).workers()}
             leases.update(*(held.leases for held in found if held.queue == name and held.worker in known))
     for lease in leases:
@@ -158,7 +167,8 @@ async def free_old_jobs(kv: raftkv.AsyncClient, records: list[state.Record]) -> 
 def messages() -> Iterator[Callable[[str], None]]:
     """Yields a function that writes a line to standard error, where the client's warnings go, too.
 
-    A thread writes them, and too many are dropped: a reader that has stopped must not keep leases from being renewed.
+    A thread does the writing, and lines are dropped when its queue is full. A blocked stderr must not stop the event
+    loop from renewing leases.
     """
     lines: queue.Queue[str] = queue.Queue(MESSAGES_MAX)
 
