@@ -22,14 +22,14 @@ class Lines(logging.Handler):
     def __init__(self, verb: str) -> None:
         super().__init__(logging.WARNING)
         self._verb = verb
-        self._said: set[str] = set()
+        self._printed: set[str] = set()
 
     def emit(self, record: logging.LogRecord) -> None:
         match record.args:
             case (str(doing), code, message) if doing.startswith((WAITING, TRYING)):
                 kind = WAITING if doing.startswith(WAITING) else TRYING
-                if kind not in self._said:
-                    self._said.add(kind)
+                if kind not in self._printed:
+                    self._printed.add(kind)
                     write_message(self._verb, f"{code}: {message}; {WAITING if kind == WAITING else doing}")
             case _:
                 # Drop the sentence that recommends a lease process: the command line never uses one (see connect.py).

@@ -20,7 +20,7 @@ def require_server(command: str) -> None:
 
 
 @contextmanager
-def names_missing_package(command: str) -> Iterator[None]:
+def explaining_missing_packages(command: str) -> Iterator[None]:
     """Turns a failed import of a server package in the block into MissingExtra, which says what to install.
 
     It is for commands that need only some of those packages.

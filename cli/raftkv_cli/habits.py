@@ -5,7 +5,7 @@ Commands that mean the same are accepted. For the others, the error names the co
 
 from typing import Sequence
 
-SAME: dict[tuple[str, ...], str] = {
+VERB_ALIASES: dict[tuple[str, ...], str] = {
     ("delete",): "del",
     ("rm",): "del",
     ("set",): "put",
@@ -22,7 +22,7 @@ SAME: dict[tuple[str, ...], str] = {
 OPTIONS: dict[str, str] = {"--write-out": "--output", "-w": "-o", "-recurse": "--prefix"}
 """Maps options of other tools to raftkv's names for them."""
 
-INSTEAD: dict[str, str] = {
+UNKNOWN_VERB_ADVICE: dict[str, str] = {
     "ls": "raftkv get PREFIX --prefix --keys-only",
     "keys": "raftkv get PREFIX --prefix --keys-only",
     "exists": "raftkv get KEY, whose exit code is 3 if the key does not exist",
@@ -70,20 +70,20 @@ INSTEAD: dict[str, str] = {
 """Commands of other tools that are not verbs of raftkv, each with the advice that the error message gives."""
 
 
-SEVERAL: dict[str, str] = {
+SEVERAL_KEYS_ADVICE: dict[str, str] = {
     "get": "one key at a time; a range has --range-end END or --prefix",
     "del": "one key at a time; a range has --range-end END or --prefix",
 }
 """Verbs that take several keys in other tools, each with the advice that the error message gives."""
 
-READERS = ("get", "watch", "status", "health", "version")
+READ_ONLY_VERBS = ("get", "watch", "status", "health", "version")
 """Read-only verbs. Only these are suggested as the correction of a misspelled verb."""
 
 
 def same_verb(words: Sequence[str]) -> tuple[str, int]:
-    """Looks up the first words in SAME. Returns the verb and the number of words it replaces, or ("", 0)."""
+    """Looks up the first words in VERB_ALIASES. Returns the verb and the number of words it replaces, or ("", 0)."""
     for count in (3, 2, 1):
-        verb = SAME.get(tuple(words[:count]))
+        verb = VERB_ALIASES.get(tuple(words[:count]))
         if verb is not None:
             return verb, count
     return "", 0

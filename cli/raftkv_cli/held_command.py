@@ -95,7 +95,9 @@ def run_while_held(
 
         threading.Thread(target=end_when_lost, daemon=True).start()
         if time_limit is not None:
-            threading.Thread(target=end_in_time, args=(time_limit, group, mark, ended, lost), daemon=True).start()
+            threading.Thread(
+                target=enforce_time_limit, args=(time_limit, group, mark, ended, lost), daemon=True
+            ).start()
         try:
             try:
                 code = wait(child, terminal, lambda: lost.is_set() or is_valid(), lost)
@@ -118,7 +120,7 @@ def run_while_held(
             elif stopped_by:
                 leftovers.after_signal(target.forwarded[-1])
             else:
-                leftovers.after_own_end(code)
+                leftovers.after_own_exit(code)
         finally:
             ended.set()
             was_lost = lost.is_set()
@@ -135,7 +137,7 @@ def run_while_held(
     return Outcome(code if code >= 0 else exit_codes.SIGNALLED - code, stopped_by)
 
 
-def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event, lost: threading.Event) -> None:
+def enforce_time_limit(limit: TimeLimit, group: int, mark: str, ended: threading.Event, lost: threading.Event) -> None:
     """Enforces a time limit, in a thread: SIGTERM at the notice, then SIGKILL for all that have not exited in time."""
     limit.notice.wait(limit.run_seconds)
     if not ended.is_set() and not lost.is_set():

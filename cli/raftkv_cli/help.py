@@ -75,7 +75,7 @@ def action_help(verb: Verb, name: str) -> str:
     words = [*action.needs, *(f"[{argument}]" for argument in action.may_have), "[OPTIONS]"]
     command = ["--", "COMMAND", "[ARGUMENTS]"] if action.command else []
     sections = [usage(["raftkv", verb.name, name, *words, *command])]
-    if description := said_of(name, verb.description, actions):
+    if description := sentences_about(name, verb.description, actions):
         sections[0] += f"\n\n{paragraphs(description)}"
     meanings = [text_for(name, argument.help, actions) for argument in verb.arguments[1:]]
     rows = [row for row in zip([*action.needs, *action.may_have], meanings, strict=False) if row[1] not in ("", row[0])]
@@ -97,7 +97,7 @@ def page(sections: list[str], examples: Sequence[tuple[str, str]] = ()) -> str:
     return "\n\n".join(sections) + "\n"
 
 
-def said_of(name: str, description: str, actions: Mapping[str, Action]) -> str:
+def sentences_about(name: str, description: str, actions: Mapping[str, Action]) -> str:
     """Extracts the sentences about the action `name` from a verb's description.
 
     They run from a sentence that begins with the action's name to the next one that begins with another action's name.

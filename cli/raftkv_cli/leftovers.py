@@ -96,9 +96,9 @@ class Leftovers:
         self._lost = lost
         self._sent: Sent | None = None
         """The signal with which the command's process group was told to stop."""
-        self._told: set[int] = set()
+        self._signalled: set[int] = set()
 
-    def after_own_end(self, code: int) -> None:
+    def after_own_exit(self, code: int) -> None:
         """The command exited without being told to. Keeps, ends or awaits the leftovers, as the rules say."""
         choice = self._rules.leftovers or (END if code else KEEP)
         if choice == END:
@@ -128,7 +128,7 @@ class Leftovers:
         Kills them after `seconds`, or a grace period after a second signal.
         """
         began, seen = time.monotonic(), len(self._forwarded)
-        kill_at, is_killed, is_said = began + seconds, False, False
+        kill_at, is_killed, is_reported = began + seconds, False, False
         known: list[int] = []
         while pids := process_tree.remaining(self._group, self._mark, known):
             # Another stop signal has arrived. It ends the wait if the leftovers are already being killed. Otherwise it
@@ -138,34 +138,38 @@ class Leftovers:
                 if is_killed or self._lost.is_set():
                     process_tree.send(self._group, self._mark, signal.SIGKILL)
                     return  # do not wait any longer: they may hang in the kernel, or belong to another user
-                self._sent, self._told = self._forwarded[-1], set()
+                self._sent, self._signalled = self._forwarded[-1], set()
                 if seen > 1 or self._rules.is_grace_given:
                     kill_at = min(kill_at, time.monotonic() + self._rules.grace_seconds)
             if self._sent and pids != known:
-                self._tell_orphans(pids, self._sent)
+                self._signal_orphans(pids, self._sent)
             known = pids
             if time.monotonic() >= kill_at:
                 # Keep waiting after SIGKILL, because a killed process can take seconds to free its memory.
                 is_killed = process_tree.send(self._group, self._mark, signal.SIGKILL)
-            elif not is_said and time.monotonic() >= began + SILENT_SECONDS:
-                is_said = True
+            elif not is_reported and time.monotonic() >= began + SILENT_SECONDS:
+                is_reported = True
                 listed = ", ".join(map(str, pids[:LISTED_MAX])) + (", ..." if len(pids) > LISTED_MAX else "")
                 write_message(self._rules.verb, f"waiting for processes that the command has started: {listed}")
             time.sleep(process_tree.POLL_SECONDS)
 
-    def _tell_orphans(self, pids: Sequence[int], sent: Sent) -> None:
+    def _signal_orphans(self, pids: Sequence[int], sent: Sent) -> None:
         """Sends SIGTERM to the processes that missed the signal `sent` and have no parent left to pass it on.
 
         Processes that did get the signal are left alone, because a second one could interrupt their handling of the
         first. So are processes that started after the signal, because they may be writing the checkpoint.
         """
-        untold = [each for each in read_processes(pids) if sent.is_after_start_of(each) and each.pid not in self._told]
-        orphans = [each for each in untold if each.parent not in pids and self._was_missed(each, sent.number)]
+        unsignalled = [
+            each for each in read_processes(pids) if sent.is_after_start_of(each) and each.pid not in self._signalled
+        ]
+        orphans = [each for each in unsignalled if each.parent not in pids and self._was_missed(each, sent.number)]
         groups = {each.group for each in orphans} - {self._group}
         # Signal parents before their children. Otherwise a script could see its child exit and run its next line.
-        chosen = sorted((each.started_ticks, each.pid) for each in untold if each in orphans or each.group in groups)
-        self._told.update(pid for _, pid in chosen)
-        for pid in [pid for _, pid in chosen if not process_tree.is_told_by_leader(pid)]:
+        chosen = sorted(
+            (each.started_ticks, each.pid) for each in unsignalled if each in orphans or each.group in groups
+        )
+        self._signalled.update(pid for _, pid in chosen)
+        for pid in [pid for _, pid in chosen if not process_tree.runs_under_timeout(pid)]:
             with suppress(OSError):  # it has ended, or belongs to another user
                 os.kill(pid, signal.SIGTERM)
                 os.kill(pid, signal.SIGCONT)

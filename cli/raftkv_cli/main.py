@@ -141,13 +141,13 @@ def unknown_verb(name: str) -> UsageError:
 
     Spelling suggestions name only read-only verbs, because a user may run a suggestion without checking it.
     """
-    from raftkv_cli.habits import INSTEAD, READERS
+    from raftkv_cli.habits import READ_ONLY_VERBS, UNKNOWN_VERB_ADVICE
 
-    if name in INSTEAD:
-        return UsageError(f"there is no verb {name}: use {INSTEAD[name]}")
+    if name in UNKNOWN_VERB_ADVICE:
+        return UsageError(f"there is no verb {name}: use {UNKNOWN_VERB_ADVICE[name]}")
     if name.removesuffix("s") in VERBS:
         return UsageError(f"there is no verb {name}: use raftkv {name.removesuffix('s')}")
-    return UsageError(f"unknown verb {name!r}{suggestion(name, READERS)}")
+    return UsageError(f"unknown verb {name!r}{suggestion(name, READ_ONLY_VERBS)}")
 
 
 def make_plan(before: ParsedArgs) -> Plan:

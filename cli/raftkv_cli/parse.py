@@ -167,15 +167,15 @@ def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | N
         inline = value if equals else None
     else:
         name, inline = word[:2], word[2:].removeprefix("=") or None
-        if name not in table and not name_here(name, "") and len(word) > 2:  # -prefix, as in consul
+        if name not in table and not translated_option(name, "") and len(word) > 2:  # -prefix, as in consul
             return find_long_option(word, table)
-    option = table.get(name) or table.get(name_here(name, ""))
+    option = table.get(name) or table.get(translated_option(name, ""))
     if option is None:
         raise UsageError(f"unknown option {name}{suggestion(name, table)}")
     return option, inline
 
 
-def name_here(name: str, default: str) -> str:
+def translated_option(name: str, default: str) -> str:
     """Returns raftkv's name for an option of another tool, or `default`."""
     from raftkv_cli.habits import OPTIONS
 
@@ -185,7 +185,7 @@ def name_here(name: str, default: str) -> str:
 def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | None]:
     """As find_option, for a long option with one dash."""
     name, equals, value = word.partition("=")
-    option = table.get(name_here(name, f"-{name}"))
+    option = table.get(translated_option(name, f"-{name}"))
     if option is None:
         advice = suggestion(f"-{name}", table)
         # Do not echo a word such as -pSECRET.
@@ -211,9 +211,13 @@ def bind_arguments(
         if argument.required and argument.name not in bound:
             raise UsageError(f"{argument.name} is missing: {argument.help}")
     if len(words) > len(arguments):
-        from raftkv_cli.habits import SEVERAL
+        from raftkv_cli.habits import SEVERAL_KEYS_ADVICE
 
-        advice = "write -- before a command" if takes_command else SEVERAL.get(name, "quote a value that has spaces")
+        advice = (
+            "write -- before a command"
+            if takes_command
+            else SEVERAL_KEYS_ADVICE.get(name, "quote a value that has spaces")
+        )
         raise UsageError(f"unexpected argument {words[len(arguments)]!r} ({advice})")
     return bound
 

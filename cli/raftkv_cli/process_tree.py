@@ -72,7 +72,7 @@ def has_mark(pid: str, mark: bytes) -> bool:
     return False
 
 
-def is_told_by_leader(pid: int) -> bool:
+def runs_under_timeout(pid: int) -> bool:
     """Whether the process runs under timeout(1), which leads a process group and forwards SIGTERM to all of it.
 
     Such a process must not be signalled directly as well. The second SIGTERM, from timeout, would kill whatever the
@@ -93,8 +93,8 @@ def with_mark(mark: str) -> str:
 
 def send(group: int, mark: str, number: int) -> bool:
     """Sends a signal to the group and to all processes with the mark. Returns False if there are none."""
-    is_any, is_polite = False, number == signal.SIGTERM
-    existing = all_pids() if is_polite else []  # processes that are started in reaction to SIGTERM must not get it
+    is_any, is_sigterm = False, number == signal.SIGTERM
+    existing = all_pids() if is_sigterm else []  # processes that are started in reaction to SIGTERM must not get it
     try:
         if group:  # 0: the command was not started, or is just being started
             os.killpg(group, number)
@@ -102,7 +102,7 @@ def send(group: int, mark: str, number: int) -> bool:
     except (ProcessLookupError, PermissionError):
         pass
     found = [*find(group, mark, existing)]
-    for pid in [pid for pid in found if not (is_polite and is_told_by_leader(pid))]:
+    for pid in [pid for pid in found if not (is_sigterm and runs_under_timeout(pid))]:
         try:
             if not group or os.getpgid(pid) != group:
                 os.kill(pid, number)

@@ -100,7 +100,7 @@ def signals_as_exceptions() -> Iterator[None]:
 
     hook_before, sys.unraisablehook = sys.unraisablehook, repeat
     try:
-        with handled(("SIGTERM", "SIGHUP"), terminate), prompt_handlers():
+        with handled(("SIGTERM", "SIGHUP"), terminate), timely_signal_handling():
             yield
     finally:
         sys.unraisablehook = hook_before
@@ -124,7 +124,7 @@ INTERRUPT_SECONDS = 0.05, 0.5
 
 
 @contextmanager
-def prompt_handlers() -> Iterator[None]:
+def timely_signal_handling() -> Iterator[None]:
     """Makes sure that the main thread handles signals promptly during the block, even while it is blocked in a wait.
 
     A signal does not interrupt the wait if it is delivered to another thread, or just before the wait begins. Its

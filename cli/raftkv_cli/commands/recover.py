@@ -13,7 +13,7 @@ from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import Corruption, RaftKVError, UserEmpty
 from raftkv_cli.call import Call
-from raftkv_cli.extras import names_missing_package
+from raftkv_cli.extras import explaining_missing_packages
 from raftkv_cli.output import write_message
 from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
@@ -26,7 +26,7 @@ TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
 
 
 def run(call: Call) -> None:
-    with names_missing_package("raftkv recover"):
+    with explaining_missing_packages("raftkv recover"):
         from raftkv.common.limits import DEFAULT_LIMITS
         from raftkv.server.storage import recovery
     if not call.text("--data-dir"):

@@ -14,7 +14,7 @@ from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connect import open_client, require_raftkv
-from raftkv_cli.extras import names_missing_package
+from raftkv_cli.extras import explaining_missing_packages
 from raftkv_cli.output import write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
@@ -38,7 +38,7 @@ def run(call: Call) -> None:
             raise UsageError(f"{option} is an option of `snapshot {action}`")
     if not call.arguments["FILE"]:
         raise UsageError("FILE is empty")
-    with names_missing_package("raftkv snapshot"):
+    with explaining_missing_packages("raftkv snapshot"):
         handler(call)
 
 

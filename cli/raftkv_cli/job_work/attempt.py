@@ -16,7 +16,7 @@ from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.state import Held, Record
-from raftkv_cli.job_work.supervisor import Ending, Order, Term, lease_clock
+from raftkv_cli.job_work.supervisor import Deadlines, Ending, Order, lease_clock
 from raftkv_cli.process_tree import MARK_VARIABLE, with_mark
 
 SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
@@ -32,12 +32,12 @@ outage that a job survives.
 KILL_SHARE: Final = 0.05
 KILL_SECONDS_MAX: Final = 2.0
 """SIGKILL is sent KILL_SHARE of the TTL, but at most this long, before a lease may expire: exiting takes time."""
-TELL_SHARE: Final = 0.05
-TELL_SECONDS_MAX: Final = 1.0
-"""The supervisor is told of a renewal within TELL_SHARE of the TTL, and at most within this time."""
+UPDATE_SHARE: Final = 0.05
+UPDATE_SECONDS_MAX: Final = 1.0
+"""The supervisor is sent of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
 
 
-def term_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Term:
+def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Deadlines:
     """Returns the latest times for SIGTERM and SIGKILL that leave no process when the first lease may expire.
 
     `validities` has a pair for each lease: the seconds for which it is certainly still valid, and its TTL.
@@ -46,10 +46,10 @@ def term_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds
     for valid_for, ttl in validities:
         kills.append(now + valid_for - min(KILL_SHARE * ttl, KILL_SECONDS_MAX))
         stops.append(kills[-1] - min(grace_seconds, GRACE_SHARE_MAX * ttl))
-    return Term(min(stops), min(kills))
+    return Deadlines(min(stops), min(kills))
 
 
-def why_taken(started: Job, now: Job) -> str:
+def why_ended(started: Job, now: Job) -> str:
     """Returns why the attempt was ended, according to the job's history, or "" if the history does not say.
 
     `started` is the job as it was when the attempt began, and `now` is the job as it is now.
@@ -146,8 +146,8 @@ class Attempt:
         assert supervisor.stdin is not None
         assert supervisor.stdout is not None
         supervisor.stdin.write(json.dumps(self._order(words, descriptor)).encode() + b"\n")
-        tellers = (self._tell_renewals, self._stop_with_worker, self._interrupt)
-        tasks = [asyncio.create_task(each(supervisor.stdin)) for each in tellers]
+        senders = (self._send_renewals, self._stop_with_worker, self._interrupt)
+        tasks = [asyncio.create_task(each(supervisor.stdin)) for each in senders]
         try:
             line = await supervisor.stdout.readline()
         finally:
@@ -171,22 +171,22 @@ class Attempt:
             "RAFTKV_JOB_RESULT_FILE": str(self._record.result_path),
             MARK_VARIABLE: with_mark(self._record.mark),
         }
-        times = (setup.grace_seconds, self._term())
+        times = (setup.grace_seconds, self._deadlines())
         return Order(words, directory, environment, self._log_path, *times, descriptor, setup.memory_events_path)
 
-    def _term(self) -> Term:
+    def _deadlines(self) -> Deadlines:
         # The clock is read before the validities, so a pause of this process can only make the deadlines earlier.
-        return term_of(lease_clock(), self._started.validities(), self._setup.grace_seconds)
+        return deadlines_of(lease_clock(), self._started.validities(), self._setup.grace_seconds)
 
-    async def _tell_renewals(self, orders: asyncio.StreamWriter) -> None:
+    async def _send_renewals(self, orders: asyncio.StreamWriter) -> None:
         """Sends the supervisor new deadlines whenever they have moved, as they do when a lease is renewed."""
-        pause = min(TELL_SECONDS_MAX, *(TELL_SHARE * ttl for _, ttl in self._started.validities()))
-        told = Term(0.0, 0.0)
+        pause = min(UPDATE_SECONDS_MAX, *(UPDATE_SHARE * ttl for _, ttl in self._started.validities()))
+        sent = Deadlines(0.0, 0.0)
         while not orders.is_closing():
-            term = self._term()
-            if max(abs(term.stop_at - told.stop_at), abs(term.kill_at - told.kill_at)) > pause / 10:
-                orders.write(b"term %f %f\n" % term)
-                told = term
+            deadlines = self._deadlines()
+            if max(abs(deadlines.stop_at - sent.stop_at), abs(deadlines.kill_at - sent.kill_at)) > pause / 10:
+                orders.write(b"term %f %f\n" % deadlines)
+                sent = deadlines
             await asyncio.sleep(pause)
 
     async def _stop_with_worker(self, orders: asyncio.StreamWriter) -> None:
@@ -215,7 +215,7 @@ class Attempt:
         if ending.was_stopped and interruption is not None and not interruption.is_lost:
             cause = interruption.reason
         elif (interruption is not None and interruption.is_lost) or ending.was_overdue:
-            await self._report_taken(ending)
+            await self._report_claim_ended(ending)
             return
         elif ending.was_stopped or (cause and self._setup.stopping.is_set()):
             self._say("was stopped: the worker stops")
@@ -229,12 +229,12 @@ class Attempt:
             try:
                 await claim.fail(f"{cause}: {result}" if result else cause)
             except FencingTokenStale:  # usually another machine of the job has reported its failure first
-                await self._report_taken(ending)
+                await self._report_claim_ended(ending)
         else:
             await claim.complete(result)
             self._say("succeeded")
 
-    async def _report_taken(self, ending: Ending) -> None:
+    async def _report_claim_ended(self, ending: Ending) -> None:
         """Reports an attempt that a cancellation, a limit or an outage has ended.
 
         The job is given back if the claim is still valid.
@@ -247,7 +247,7 @@ class Attempt:
             await claim.nack()
         try:
             job = await store_late_lines(claim, self._setup.machine, self._log_path, last_lines(ending.tail))
-            reason = why_taken(claim.job, job)
+            reason = why_ended(claim.job, job)
         except JobNotFound:
             reason = "it was removed"
         except RaftKVError as error:

@@ -9,7 +9,7 @@ from raftkv_cli.job_work.supervisor import Ending
 LINES_MAX: Final = 20
 LINE_LETTERS_MAX: Final = 500
 SIGNALLED: Final = 128
-OF_THE_SHELL: Final = {126: "a command is not executable", 127: "a command was not found"}
+SHELL_EXIT_CODES: Final = {126: "a command is not executable", 127: "a command was not found"}
 
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _GPU_MEMORY: Final = re.compile(
@@ -30,8 +30,8 @@ def cause_of(ending: Ending) -> str:
         return f"out of memory: the kernel has killed a process ({how})"
     if _GPU_MEMORY.search(ending.tail):
         return f"out of GPU memory ({how})"
-    if ending.code in OF_THE_SHELL:
-        return f"{how} ({OF_THE_SHELL[ending.code]})"
+    if ending.code in SHELL_EXIT_CODES:
+        return f"{how} ({SHELL_EXIT_CODES[ending.code]})"
     return f"{how} (as after {name})" if name and ending.code > 0 else how
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 NAME_LETTERS_MAX: Final = 150
 OWN_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
 """Jobs do not inherit variables with these prefixes, which may hold the worker's credentials or a path to them."""
-OF_THE_SERVICE: Final = ("CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET", "STATE_DIRECTORY", "JOURNAL_STREAM")
+SYSTEMD_VARIABLES: Final = ("CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET", "STATE_DIRECTORY", "JOURNAL_STREAM")
 """Variables that systemd sets for the worker's own service. Jobs do not inherit them."""
 
 
@@ -53,7 +53,8 @@ def shared_variables(environment: Mapping[str, str], settings: Settings, passwor
     found = {
         name: value
         for name, value in environment.items()
-        if name == MARK_VARIABLE or not (name.startswith(OWN_PREFIXES) or name in OF_THE_SERVICE or has_password(value))
+        if name == MARK_VARIABLE
+        or not (name.startswith(OWN_PREFIXES) or name in SYSTEMD_VARIABLES or has_password(value))
     }
     found["RAFTKV_ENDPOINTS"] = ",".join(settings.endpoints)
     if settings.cluster_name:

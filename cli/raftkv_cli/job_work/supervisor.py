@@ -31,7 +31,7 @@ DISK_SECONDS: Final = 10.0
 MEMORY_KILL_SECONDS: Final = 60.0
 """A launcher such as torchrun can take this long to exit after the kernel has killed one of its processes."""
 NEVER: Final = float("inf")
-LOOK_SECONDS: Final = 0.5
+CLOCK_POLL_SECONDS: Final = 0.5
 """The clock is polled at this interval, because timers do not advance while the machine is suspended."""
 
 
@@ -40,8 +40,8 @@ def lease_clock() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Term(NamedTuple):
-    """When a job gets SIGTERM and SIGKILL unless its leases are renewed, by `lease_clock`. Unrelated to Raft's term."""
+class Deadlines(NamedTuple):
+    """When a job gets SIGTERM and SIGKILL unless its leases are renewed, as times of `lease_clock`."""
 
     stop_at: float
     kill_at: float
@@ -59,8 +59,8 @@ class Order(NamedTuple):
 
     It applies, for example, to processes that the command leaves running, and after the worker was killed.
     """
-    term: tuple[float, float]
-    """The initial deadlines, as a `Term`."""
+    deadlines: tuple[float, float]
+    """The fields of the initial `Deadlines`."""
     record_descriptor: int
     """The descriptor of the job's record in the state directory (state.py), or -1."""
     memory_events_path: str
@@ -75,7 +75,7 @@ class Ending(NamedTuple):
     problem: str = ""
     """Why there is no exit code."""
     was_stopped: bool = False
-    """The command was told to stop, so its exit code does not show whether it finished its work."""
+    """The command was data to stop, so its exit code does not show whether it finished its work."""
     had_memory_kill: bool = False
     """The kernel killed some process for lack of memory shortly before the command exited."""
     tail: str = ""
@@ -90,7 +90,7 @@ class Orders:
     """Reads the lines that the worker sends after the `Order`."""
 
     def __init__(self, order: Order) -> None:
-        self.term = Term(*order.term)
+        self.deadlines = Deadlines(*order.deadlines)
         self.is_open = True
         self._grace_seconds = order.grace_seconds
         self._rest = b""
@@ -100,13 +100,13 @@ class Orders:
 
         End of file means that the worker is gone, and counts as a `stop` with the default grace period.
         """
-        told = os.read(0, CHUNK_BYTES)
-        self.is_open = bool(told)
-        *lines, self._rest = (self._rest + told).split(b"\n")
-        graces = [] if told else [self._grace_seconds]
+        data = os.read(0, CHUNK_BYTES)
+        self.is_open = bool(data)
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        graces = [] if data else [self._grace_seconds]
         for kind, *numbers in map(bytes.split, lines):
             if kind == b"term":
-                self.term = Term(*map(float, numbers))
+                self.deadlines = Deadlines(*map(float, numbers))
             else:
                 graces += map(float, numbers)
         return graces
@@ -204,7 +204,7 @@ class Tree:
         found = children.pop(os.getpid(), [])
         for pid in found:
             found.extend(children.pop(pid, ()))
-        for pid in [pid for pid in found if not (number == signal.SIGTERM and process_tree.is_told_by_leader(pid))]:
+        for pid in [pid for pid in found if not (number == signal.SIGTERM and process_tree.runs_under_timeout(pid))]:
             with suppress(OSError):  # it has ended, or belongs to another user
                 os.kill(pid, number)
 
@@ -215,7 +215,7 @@ def supervise(order: Order, signals: int) -> Ending:
     `signals` is a pipe that delivers the numbers of the signals that this process receives.
     """
     orders = Orders(order)
-    if lease_clock() >= orders.term.stop_at:
+    if lease_clock() >= orders.deadlines.stop_at:
         return Ending(was_stopped=True, was_overdue=True)
     is_adopting, kills = adopt_orphans(), MemoryKills(order.memory_events_path)
     reading, writing = os.pipe()
@@ -228,7 +228,7 @@ def supervise(order: Order, signals: int) -> Ending:
             stdout=writing,
             stderr=writing,
             start_new_session=True,
-            preexec_fn=prefer_as_victim,
+            preexec_fn=raise_oom_score,
         )
     except (OSError, ValueError) as error:
         return Ending(problem=start_problem(order, error))
@@ -240,13 +240,13 @@ def supervise(order: Order, signals: int) -> Ending:
     # period to `graces`, and the earliest deadline wins.
     kill_at, was_stopped, had_kill, is_late = NEVER, False, False, False
     while True:
-        pause, due_at = (LOOK_SECONDS, orders.term.stop_at) if kill_at == NEVER else (0.1, NEVER)
+        pause, due_at = (CLOCK_POLL_SECONDS, orders.deadlines.stop_at) if kill_at == NEVER else (0.1, NEVER)
         sources = [0, signals] if orders.is_open else [signals]
         ready = select.select(sources, [], [], max(0.0, min(pause, due_at - lease_clock())))[0]
         graces = orders.read() if 0 in ready else []
         if signals in ready and set(os.read(signals, 4096)) - {signal.SIGCHLD}:
             graces.append(order.grace_seconds)  # a service manager may signal all processes at once
-        if kill_at == NEVER and lease_clock() >= orders.term.stop_at:
+        if kill_at == NEVER and lease_clock() >= orders.deadlines.stop_at:
             is_late = tree.code is None
             graces.append(order.grace_seconds)
         if tree.code is None:
@@ -261,7 +261,7 @@ def supervise(order: Order, signals: int) -> Ending:
                 tree.send(signal.SIGTERM)
                 tree.send(signal.SIGCONT)
             kill_at = min(kill_at, lease_clock() + min(graces))
-        if kill_at != NEVER and lease_clock() >= min(kill_at, orders.term.kill_at):
+        if kill_at != NEVER and lease_clock() >= min(kill_at, orders.deadlines.kill_at):
             tree.send(signal.SIGKILL)  # repeated in every round, because a process may have forked meanwhile
     output.finish()
     assert tree.code is not None, "the command is a child of this process"
@@ -297,7 +297,7 @@ def adopt_orphans() -> bool:
     return os.path.isdir("/proc/self") and prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
-def prefer_as_victim() -> None:
+def raise_oom_score() -> None:
     """Raises this process's OOM score, so that the kernel kills a job rather than the worker when memory runs out."""
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")

@@ -12,7 +12,7 @@ from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import hardware, launch, state, supervisor
-from raftkv_cli.job_work.attempt import term_of
+from raftkv_cli.job_work.attempt import deadlines_of
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.supervisor import Ending
 from raftkv_cli.settings import Settings
@@ -75,7 +75,7 @@ def test_a_gpu_is_known_by_each_of_its_names(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("validities", "grace", "term"),
+    ("validities", "grace", "deadlines"),
     [
         ([(300, 300)], 30, (1268, 1298)),
         ([(300, 300)], 3600, (1223, 1298)),
@@ -83,8 +83,8 @@ def test_a_gpu_is_known_by_each_of_its_names(tmp_path):
         ([(0, 300), (300, 300)], 30, (968, 998)),
     ],
 )
-def test_a_job_ends_before_the_first_of_its_leases(validities, grace, term):
-    assert term_of(1000, validities, grace) == term
+def test_a_job_ends_before_the_first_of_its_leases(validities, grace, deadlines):
+    assert deadlines_of(1000, validities, grace) == deadlines
 
 
 def test_a_control_group_limits_cores_and_memory():
