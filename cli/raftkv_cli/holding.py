@@ -30,7 +30,7 @@ def ttl_option(until: str) -> Option:
 def grace_option(when: str) -> Option:
     text = (
         f"time between SIGTERM and SIGKILL for COMMAND when {when}, and for processes that it leaves running "
-        f"(default {GRACE_SECONDS:g}; no limit for those after a signal to this process)"
+        f"(default {GRACE_SECONDS:g}; after a signal to this process, such processes have no limit by default)"
     )
     return Option("--grace", text, "SECONDS", convert=positive_seconds)
 

@@ -32,7 +32,10 @@ GLOBAL_OPTIONS = (
     Option("--key", "private key of --cert (RAFTKV_KEY)", "FILE"),
     Option("--insecure-skip-tls-verify", "use TLS without verifying certificates (testing only)"),
     Option(
-        "--timeout", "maximum time for one request (default 5, or 30 at a start)", "SECONDS", convert=positive_seconds
+        "--timeout",
+        "maximum time for one request (default 5, or 30 while the cluster starts)",
+        "SECONDS",
+        convert=positive_seconds,
     ),
     OUTPUT,
 )

@@ -20,7 +20,7 @@ VERBOSE = Option(
 )
 CONFLICT = Option(
     "--conflict-exit-code",
-    "exit code if --wait is over (default 4, as without a quorum)",
+    "exit code if --wait runs out (default 4, the same as for a lost quorum)",
     "CODE",
     short="-E",
     convert=integer_at_least(0, 255),

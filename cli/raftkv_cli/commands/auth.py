@@ -26,7 +26,11 @@ def status(call: Call) -> None:
 ACTIONS = {"enable": Action(enable), "disable": Action(disable), "status": Action(status)}
 
 VERB = Verb(
-    description="Actions: enable, disable, status. enable needs a user root that has the role root. See docs/auth.md.",
+    description=(
+        "Actions: enable, disable, status. enable needs a user root that has the role root: create it with "
+        "`raftkv user add root` and `raftkv user grant-role root root`. The members must also use mutual TLS "
+        "between each other, or have allow_insecure_peers set."
+    ),
     actions=ACTIONS,
     arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"),),
     examples=(

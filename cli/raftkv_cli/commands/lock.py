@@ -109,7 +109,7 @@ VERB = Verb(
         "Without COMMAND it prints the token and holds the lock until Ctrl-C."
     ),
     run=run,
-    arguments=(Argument("NAME", "name of the lock; only --queue can do without", required=False),),
+    arguments=(Argument("NAME", "name of the lock; required except with --queue", required=False),),
     options=(
         *LOCK.options,
         Option("--shared", "acquire it as a reader: several readers can hold it, but never together with a writer"),

@@ -155,7 +155,7 @@ VERB = Verb(
         ttl_option("the item returns to the queue if this process is killed").of("claim"),
         Option(
             "--attempts",
-            "claim: put an item aside that was claimed so often without success (default: never)",
+            "claim: mark an item as failed after this many unsuccessful claims (default: never)",
             "NUMBER",
             convert=integer_at_least(1, 10**6),
         ),

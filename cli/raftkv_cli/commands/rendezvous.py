@@ -108,7 +108,7 @@ VERB = Verb(
         "and why the round began. close ends a run: the agents of torchrun stop their workers and log the reason with "
         "the user and the host; others get lock_lost with it, from a write at once, from a wait within the run's ttl. "
         "A run is waiting for participants, running or open (a store), ended, failed, closed by close, or gone: "
-        "none of its participants is heard any more, and its keys expire. Exit code 3: no such run."
+        "none of its participants responds any more, and its keys expire. Exit code 3: no such run."
     ),
     actions=ACTIONS,
     arguments=(

@@ -81,7 +81,7 @@ VERB = Verb(
         "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; "
         "revoke-role NAME ROLE.\n"
         "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, "
-        "see docs/auth.md."
+        "create the user root, grant it the role root, and run `raftkv auth enable`."
     ),
     actions=ACTIONS,
     arguments=(
