@@ -54,7 +54,7 @@ def run_while_held(
     *,
     is_work: bool = False,
 ) -> Outcome:
-    """Runs the command, and returns when it has exited, as have all its descendants that `rules` do not let stay.
+    """Runs the command, and waits for it and for its descendants, except those that `rules` allow to keep running.
 
     When `lost` is set, the command and its descendants get SIGTERM, and SIGKILL after the grace period; the exit code
     is then FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it does not exit in
@@ -324,7 +324,7 @@ def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess
 
 
 ENVIRONMENT_BYTES_MAX = 100_000
-"""The longest value that is passed in an environment variable. Linux refuses to start a command above 128 KiB."""
+"""The longest value to pass in an environment variable. Linux refuses to start a command with one above 128 KiB."""
 
 
 @contextmanager

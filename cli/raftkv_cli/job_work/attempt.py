@@ -31,10 +31,10 @@ outage that a job survives.
 """
 KILL_SHARE: Final = 0.05
 KILL_SECONDS_MAX: Final = 2.0
-"""SIGKILL is sent KILL_SHARE of the TTL, but at most this long, before a lease may expire: exiting takes time."""
+"""SIGKILL comes before a lease may expire, because exiting takes time: by KILL_SHARE of the TTL, up to this limit."""
 UPDATE_SHARE: Final = 0.05
 UPDATE_SECONDS_MAX: Final = 1.0
-"""The supervisor is sent of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
+"""The supervisor is told of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
 
 
 def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Deadlines:

@@ -75,7 +75,7 @@ class Ending(NamedTuple):
     problem: str = ""
     """Why there is no exit code."""
     was_stopped: bool = False
-    """The command was data to stop, so its exit code does not show whether it finished its work."""
+    """The command was told to stop, so its exit code does not show whether it finished its work."""
     had_memory_kill: bool = False
     """The kernel killed some process for lack of memory shortly before the command exited."""
     tail: str = ""
