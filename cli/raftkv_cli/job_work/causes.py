@@ -9,7 +9,7 @@ from raftkv_cli.job_work.supervisor import Ending
 LINES_MAX: Final = 20
 LINE_LETTERS_MAX: Final = 500
 SIGNALLED: Final = 128
-OF_THE_SHELL: Final = {126: "a command is not executable", 127: "a command was not found"}
+SHELL_EXIT_CODES: Final = {126: "a command is not executable", 127: "a command was not found"}
 
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _GPU_MEMORY: Final = re.compile(
@@ -20,7 +20,7 @@ _CHILD_KILLED: Final = re.compile(r"SIGKILL|\bKilled\b")
 
 
 def cause_of(ending: Ending) -> str:
-    """Empty after a success."""
+    """Returns why the command failed, in one line, or "" if it succeeded."""
     if ending.problem or not ending.code:
         return ending.problem
     number = -ending.code if ending.code < 0 else ending.code - SIGNALLED
@@ -30,12 +30,12 @@ def cause_of(ending: Ending) -> str:
         return f"out of memory: the kernel has killed a process ({how})"
     if _GPU_MEMORY.search(ending.tail):
         return f"out of GPU memory ({how})"
-    if ending.code in OF_THE_SHELL:
-        return f"{how} ({OF_THE_SHELL[ending.code]})"
+    if ending.code in SHELL_EXIT_CODES:
+        return f"{how} ({SHELL_EXIT_CODES[ending.code]})"
     return f"{how} (as after {name})" if name and ending.code > 0 else how
 
 
 def last_lines(tail: str) -> str:
-    """As a terminal would show them: of a progress bar only its last state."""
+    """Returns the last lines of the output without colours. A progress bar is reduced to its final state."""
     lines = [line.rstrip("\r").rpartition("\r")[2] for line in _COLOURS.sub("", tail).rstrip().split("\n")]
     return "\n".join(line[:LINE_LETTERS_MAX] for line in lines[-LINES_MAX:])
