@@ -1,8 +1,11 @@
-"""The error classes. Each has a stable code and says whether the write may have happened.
+"""The errors of raftkv. All derive from RaftKVError, have a stable code, and say whether the write may have happened.
 
-A caller decides about a retry by `may_have_happened`. False: the request changed nothing and never will. True: the
-outcome is unknown. Protocols carry the code, not the class; `from_code` returns the class. Two classes with the same
-code fail at import. The first paragraph of a class's docstring is its default message.
+Check `may_have_happened` before you retry a write. If it is False, the request has changed nothing and never will. If
+it is True, the outcome is unknown: read before you write again.
+
+Protocols carry the code, and `from_code` turns it back into an error. Two classes with the same code fail at import.
+The first paragraph of a class's docstring is its default message, so changing that paragraph changes what programs
+print.
 """
 
 from raftkv.errors.auth import *  # noqa: F403
@@ -16,30 +19,44 @@ from raftkv.errors.coordination import *  # noqa: F403
 
 
 class NotLeader(RaftKVError):
-    """This member is not the leader."""
+    """This member is not the leader.
 
-    # details: leader {id, name, address}, None during an election; members [{id, name, address}]
+    The client follows this redirect by itself, so programs rarely see it. Try again when the election is over.
+    `details` has the `leader` (None during an election) and the `members`, each with `id`, `name` and `address`.
+    """
+
     code = "not_leader"
     retryable = True
 
 
 class NoQuorum(RaftKVError):
-    """This member cannot reach a majority of the cluster."""
+    """This member cannot reach a majority of the cluster.
 
-    # details: members [{id, name, address}]. may_have_happened is True for pending writes, False for new ones.
+    The client raises it when no member has had a quorum until the deadline. Start the missing members or repair the
+    network; `raftkv doctor` helps. Writes that were already pending may have happened, new writes have not. When a
+    member sends it, `details` has the `members`, each with `id`, `name` and `address`.
+    """
+
     code = "no_quorum"
     retryable = True
 
 
 class ShuttingDown(RaftKVError):
-    """This member is shutting down."""
+    """This member is shutting down.
+
+    The client asks another member by itself. For a call to one particular member, try again after its restart.
+    """
 
     code = "shutting_down"
     retryable = True
 
 
 class Overloaded(RaftKVError):
-    """Too many requests are pending; try again later."""
+    """Too many requests are pending; try again later.
+
+    The client backs off and retries until its deadline. If the error persists, keep fewer requests in flight. If
+    `details` has a `user`, only that user has reached its share.
+    """
 
     code = "overloaded"
     retryable = True
@@ -49,14 +66,21 @@ class Overloaded(RaftKVError):
 
 
 class OutcomeUnknown(RaftKVError):
-    """The write may have happened: the connection failed, the leader changed or the time ran out before the answer."""
+    """The write may have happened: the connection failed, the leader changed or the time ran out before the answer.
+
+    It is raised when the client cannot safely retry, mainly with `session=False`. Read the key before you write again,
+    or write with a transaction that compares `mod_revision`.
+    """
 
     code = "outcome_unknown"
     may_have_happened = True
 
 
 class LeadershipLost(RaftKVError):
-    """The leader lost leadership before the write was committed; the next leader may still commit it."""
+    """The leader lost leadership before the write was committed; the next leader may still commit it.
+
+    A client with a session retries by itself. Otherwise, read the key before you write again.
+    """
 
     code = "leadership_lost"
     retryable = True
@@ -64,7 +88,11 @@ class LeadershipLost(RaftKVError):
 
 
 class DeadlineExceeded(RaftKVError):
-    """The request was not completed before its deadline."""
+    """The request was not completed before its deadline.
+
+    The cluster was slow or unavailable, or the condition of a wait did not hold in time. Check `may_have_happened`
+    before you repeat a write, and consider a longer `timeout`.
+    """
 
     code = "deadline_exceeded"
     retryable = True
@@ -73,6 +101,9 @@ class DeadlineExceeded(RaftKVError):
 class SessionExpired(RaftKVError):
     """The client session has expired, so it is unknown whether the write was applied: read the key before you repeat
     it.
+
+    The cluster forgets a client that was cut off for too long, ten minutes by default. The client stays usable, with a
+    new session. If the write was sent only once, `may_have_happened` is False.
     """
 
     code = "session_expired"
@@ -80,14 +111,20 @@ class SessionExpired(RaftKVError):
 
 
 class SessionWindow(RaftKVError):
-    """The sequence number of the write is outside the session's window, so its answer is not kept."""
+    """The sequence number of the write is outside the session's window, so its answer is not kept.
+
+    Keep fewer writes in flight per session, and read the key before you repeat the write.
+    """
 
     code = "session_window"
     may_have_happened = True
 
 
 class AnswerDropped(RaftKVError):
-    """The write was already applied, but its answer was too large to keep for a retry."""
+    """The write was already applied, but its answer was too large to keep for a retry.
+
+    It is raised when the first answer was lost. Do not repeat the write; read the keys if you need the result.
+    """
 
     code = "answer_dropped"
     may_have_happened = True
@@ -97,111 +134,170 @@ class AnswerDropped(RaftKVError):
 
 
 class TooManySessions(RaftKVError):
-    """The maximum number of client sessions (sessions_max) is reached."""
+    """The maximum number of client sessions (sessions_max) is reached.
+
+    Share one client instead of making many, because the session of a closed client stays until it expires. `raftkv
+    limits set sessions_max=N` raises the limit, and needs no session itself.
+    """
 
     code = "too_many_sessions"
 
 
 class KeyEmpty(InvalidRequest):
-    """The key is empty."""
+    """The key is empty.
+
+    A key needs at least one byte. Check for a variable that is empty by mistake.
+    """
 
     code = "key_empty"
 
 
 class KeyTooLarge(InvalidRequest):
-    """The key is larger than the limit (key_bytes_max)."""
+    """The key is larger than the limit (key_bytes_max).
+
+    Use a shorter key, or raise the limit with `raftkv limits set`. The default is 16 KiB.
+    """
 
     code = "key_too_large"
 
 
 class ValueTooLarge(InvalidRequest):
-    """The value is larger than the limit (value_bytes_max)."""
+    """The value is larger than the limit (value_bytes_max).
+
+    Split the value or store it elsewhere, or raise the limit with `raftkv limits set`. The default is 1 MiB.
+    """
 
     code = "value_too_large"
 
 
 class RequestTooLarge(InvalidRequest):
-    """The request is larger than the limit (request_bytes_max): split it."""
+    """The request is larger than the limit (request_bytes_max): split it.
+
+    A transaction counts with all of its keys and values. `raftkv limits set` raises the limit.
+    """
 
     code = "request_too_large"
 
 
 class TooManyOperations(InvalidRequest):
-    """The transaction has more operations than the limit (txn_operations_max): split it."""
+    """The transaction has more operations than the limit (txn_operations_max): split it.
+
+    The limit applies to each branch, and is 128 by default. `raftkv limits set` raises it.
+    """
 
     code = "too_many_operations"
 
 
 class DuplicateKey(InvalidRequest):
-    """The transaction changes a key twice."""
+    """The transaction changes a key twice.
+
+    Within one branch, a key that is put cannot be put again or deleted. Keep only the change that should last.
+    """
 
     code = "duplicate_key"
 
 
 class ValueProvided(InvalidRequest):
-    """A value and ignore_value cannot be combined."""
+    """A value and ignore_value cannot be combined.
+
+    etcd's `ignore_value` keeps the current value of the key, so send an empty value with it.
+    """
 
     code = "value_provided"
 
 
 class LeaseProvided(InvalidRequest):
-    """A lease and ignore_lease cannot be combined."""
+    """A lease and ignore_lease cannot be combined.
+
+    etcd's `ignore_lease` keeps the current lease of the key, so send no lease with it.
+    """
 
     code = "lease_provided"
 
 
 class KeyNotFound(RaftKVError):
-    """The request needs an existing key, but the key does not exist."""
+    """The request needs an existing key, but the key does not exist.
+
+    A put with etcd's `ignore_value` or `ignore_lease` raises it: create the key first. The client's `get` does not
+    raise it, but returns its default.
+    """
 
     code = "key_not_found"
 
 
 class NotANumber(RaftKVError):
-    """The value is not a 64-bit decimal integer, so it cannot be incremented."""
+    """The value is not a 64-bit decimal integer, so it cannot be incremented.
+
+    It is also raised if the sum would not fit in 64 bits. Check what else writes to the key, or reset its value.
+    """
 
     code = "not_a_number"
 
 
 class LeaseNotFound(RaftKVError):
-    """The lease does not exist."""
+    """The lease does not exist.
+
+    It has expired, was revoked, or was never granted, and any keys that it had are deleted. Grant a new lease, and
+    write the keys again.
+    """
 
     code = "lease_not_found"
 
 
 class LeaseExists(RaftKVError):
-    """A lease with this id already exists."""
+    """A lease with this id already exists.
+
+    `lease_grant` raises it for a `lease_id` that is in use. Choose another id, or let the cluster choose.
+    """
 
     code = "lease_exists"
 
 
 class LeaseTtlTooLarge(InvalidRequest):
-    """The lease TTL exceeds the maximum of 9,000,000,000 seconds."""
+    """The lease TTL exceeds the maximum of 9,000,000,000 seconds.
+
+    Check that the TTL is given in seconds. A key that should never expire needs no lease.
+    """
 
     code = "lease_ttl_too_large"
 
 
 class TooManyLeases(RaftKVError):
-    """The maximum number of leases (leases_max), the user's share of it, or the quota of a role is reached."""
+    """The maximum number of leases (leases_max), the user's share of it, or the quota of a role is reached.
 
-    # details: role, quota, limit, used (of a role's quota); reserve (True: RESERVED may still succeed)
+    Revoke leases that are not needed, attach several keys to one lease, or have the limit raised. For the quota of a
+    role, `details` has `role`, `quota`, `limit` and `used`.
+    """
+
+    # If `details["reserve"]` is True, the grant may still succeed when it is wrapped in the command RESERVED.
     code = "too_many_leases"
 
 
 class TooManyKeys(RaftKVError):
-    """The lease has reached its maximum number of keys (lease_keys_max): use another lease."""
+    """The lease has reached its maximum number of keys (lease_keys_max): use another lease.
+
+    A write that would attach one more key to the lease raises it.
+    """
 
     code = "too_many_keys"
 
 
 class FencingTokenStale(RaftKVError):
-    """The fencing token is no longer valid: the lock was released, lost or acquired by another client."""
+    """The fencing token is no longer valid: the lock was released, lost or acquired by another client.
 
-    # details: key, create_revision (the expected one), actual (0: the key does not exist)
+    A guarded write raises it, and has changed nothing. Stop the work that relied on the lock, or acquire the lock
+    again. `details` has the guard's `key`, the expected `create_revision`, and the `actual` one, which is 0 if the key
+    does not exist.
+    """
+
     code = "fencing_token_stale"
 
 
 class Compacted(RaftKVError):
-    """The requested revision has been compacted: use a newer one."""
+    """The requested revision has been compacted: use a newer one.
+
+    The cluster keeps old revisions only for a limited time. Read at the current revision, or restart a scan.
+    """
 
     code = "compacted"
 
@@ -209,9 +305,12 @@ class Compacted(RaftKVError):
 class WatchCompacted(Compacted):
     """Events that the watch has not received yet have been compacted: read the keys again, then watch from that
     revision.
+
+    The watch started too far in the past, or fell behind, and has ended. After the new read, start a watch at the
+    revision of that read plus one. `details` has `compact_revision`, the oldest revision that is kept, and
+    `wanted_revision`.
     """
 
-    # details: compact_revision (the oldest revision that is kept), wanted_revision
     code = "watch_compacted"
 
     @property
@@ -221,7 +320,11 @@ class WatchCompacted(Compacted):
 
 
 class FutureRevision(RaftKVError):
-    """The requested revision is newer than the current one."""
+    """The requested revision is newer than the current one.
+
+    Check where the revision came from: it may be that of another cluster, or from before a backup was restored. A
+    stale read can also reach a member that is behind.
+    """
 
     code = "future_revision"
 
@@ -229,68 +332,100 @@ class FutureRevision(RaftKVError):
 class NoSpace(RaftKVError):
     """The disk is full, or the quota of the store or of a role is reached: writes are refused, reads still work.
     Free space, or delete keys and compact.
+
+    `raftkv doctor --usage` shows what uses the space. For the quota of a role, `details` has `role`, `quota`, `limit`
+    and `used`.
     """
 
     code = "no_space"
 
 
 class CorruptAlarm(RaftKVError):
-    """The CORRUPT alarm is raised: writes are refused until it is disarmed."""
+    """The CORRUPT alarm is raised: writes are refused until it is disarmed.
 
-    # details: members (the ones for which it was raised)
+    Find the cause, then run `etcdctl alarm disarm`. `details` has the `members` for which the alarm was raised.
+    """
+
     code = "corrupt_alarm"
 
 
 class Unsupported(RaftKVError):
-    """This member or this version of the cluster does not support the operation."""
+    """This member or this version of the cluster does not support the operation.
+
+    If `details` has a `version`, upgrade every member to it. Some operations are also unavailable on etcd.
+    """
 
     code = "unsupported"
 
 
 class TransferRefused(RaftKVError):
-    """Leadership cannot be transferred as requested."""
+    """Leadership cannot be transferred as requested.
+
+    The message says why. Name a voter that is running and has caught up, as `raftkv status` shows.
+    """
 
     code = "transfer_refused"
 
 
 class MembershipRefused(RaftKVError):
-    """The membership cannot be changed as requested; nothing was changed."""
+    """The membership cannot be changed as requested; nothing was changed.
+
+    The message says why. Subclasses such as MemberNotFound and QuorumWouldBeLost stand for the common causes.
+    """
 
     code = "membership_refused"
 
 
 class MemberNotFound(MembershipRefused):
-    """There is no member with this name or id."""
+    """There is no member with this name or id.
+
+    A membership change raises it. `raftkv status` shows the names of the members.
+    """
 
     code = "member_not_found"
 
 
 class PeerAddressTaken(MembershipRefused):
-    """Another member has this peer address."""
+    """Another member has this peer address.
+
+    Give the new member another address, or first remove the member that it replaces.
+    """
 
     code = "peer_address_taken"
 
 
 class NotALearner(MembershipRefused):
-    """The member is already a voter."""
+    """The member is already a voter.
+
+    Only a learner can be promoted. If the member is meant to vote, there is nothing to do.
+    """
 
     code = "not_a_learner"
 
 
 class LearnerNotReady(MembershipRefused):
-    """The learner cannot be promoted yet: it has not caught up with the leader."""
+    """The learner cannot be promoted yet: it has not caught up with the leader.
+
+    Check that the learner is running, and try again when it has caught up.
+    """
 
     code = "learner_not_ready"
 
 
 class QuorumWouldBeLost(MembershipRefused):
-    """The change would leave too few reachable voters for a quorum."""
+    """The change would leave too few reachable voters for a quorum.
+
+    Start the missing members first. `force` overrides the check, at the risk of an outage.
+    """
 
     code = "quorum_would_be_lost"
 
 
 class MembershipBusy(RaftKVError):
-    """Another membership change is in progress; try again in a moment."""
+    """Another membership change is in progress; try again in a moment.
+
+    A new leader also answers this for a moment. The client retries by itself, and raises it only at the deadline.
+    """
 
     code = "membership_busy"
     retryable = True
@@ -300,32 +435,51 @@ class MembershipBusy(RaftKVError):
 
 
 class ClusterMismatch(RaftKVError):
-    """The other side belongs to another cluster: check the address and the cluster name."""
+    """The other side belongs to another cluster: check the address and the cluster name.
+
+    Either the cluster's name differs from `cluster_name`, or the client has talked to another cluster before. After a
+    restore or a recovery of the cluster, restart the program.
+    """
 
     code = "cluster_mismatch"
 
 
 class IncarnationMismatch(RaftKVError):
-    """The member's data directory was replaced: remove the member from the cluster, then add it again."""
+    """The member's data directory was replaced: remove the member from the cluster, then add it again.
+
+    A member that has lost its log and its votes must not take part under its old id. This error concerns servers, not
+    clients.
+    """
 
     code = "incarnation_mismatch"
 
 
 class ProtocolError(RaftKVError):
-    """The received data does not follow the protocol: check the port, or upgrade the older side."""
+    """The received data does not follow the protocol: check the port, or upgrade the older side.
+
+    The address may lead to another service, or the two sides speak different versions of the protocol.
+    """
 
     code = "protocol_error"
 
 
 class Unreachable(RaftKVError):
-    """No member of the cluster could be reached; nothing was sent."""
+    """No member of the cluster could be reached; nothing was sent.
+
+    The message lists each address with its reason. Check the endpoints, the TLS settings, and that the members are
+    running. If `details` has `lacks`, the member runs but has no store yet.
+    """
 
     code = "unreachable"
     retryable = True
 
 
 class ClientClosed(RaftKVError):
-    """The client was closed."""
+    """The client was closed.
+
+    Calls after `close` raise it, and so do calls that were in flight, whose writes may have happened. Make a new
+    client to continue.
+    """
 
     code = "client_closed"
 
@@ -334,51 +488,75 @@ class ClientClosed(RaftKVError):
 
 
 class ConfigError(RaftKVError):
-    """A setting has an invalid value."""
+    """A setting has an invalid value.
+
+    The message names the argument, environment variable or server setting to correct.
+    """
 
     code = "config"
 
 
 class DataDirectoryInUse(RaftKVError):
-    """Another process is using this data directory."""
+    """Another process is using this data directory.
+
+    Stop that process, or give this member a directory of its own.
+    """
 
     code = "data_directory_in_use"
 
 
 class WrongDataDirectory(RaftKVError):
-    """The data directory belongs to another cluster or another member."""
+    """The data directory belongs to another cluster or another member.
+
+    A server raises it at its start. Check the path of the directory, and the names of the member and the cluster.
+    """
 
     code = "wrong_data_directory"
 
 
 class Corruption(RaftKVError):
-    """Stored data is damaged."""
+    """Stored data is damaged.
 
-    # details: file, offset. The message names both and says what to do.
+    The message says what to do. For a damaged file it names the file and the offset, which `details` has as `file` and
+    `offset`. If `backup` raises it, the download was damaged: fetch it again.
+    """
+
     code = "corruption"
 
 
 class DiskFailure(RaftKVError):
-    """Reading or writing the log or the store failed, so this member must stop."""
+    """Reading or writing the log or the store failed, so this member must stop.
+
+    Check the member's disk, then start the member again.
+    """
 
     code = "disk_failure"
 
 
 class Diverged(RaftKVError):
-    """This member's store differs from that of a quorum, so this member must stop."""
+    """This member's store differs from that of a quorum, so this member must stop.
 
-    # details: index, digest (this member's), agreed_digest (the quorum's). The message says what to do.
+    The message says how to replace the member. `details` has the log `index`, this member's `digest`, and the quorum's
+    `agreed_digest`.
+    """
+
     code = "diverged"
 
 
 class MissingExtra(RaftKVError):
-    """An optional part of raftkv is not installed."""
+    """An optional part of raftkv is not installed.
+
+    The message says what to install.
+    """
 
     code = "missing_extra"
 
 
 class Internal(RaftKVError):
-    """A bug in raftkv. Please report it with the logs."""
+    """A bug in raftkv. Please report it with the logs.
+
+    The request may have been applied, so read before you repeat a write.
+    """
 
     code = "internal"
     may_have_happened = True

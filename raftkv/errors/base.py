@@ -11,8 +11,16 @@ _BY_CODE: dict[str, type["RaftKVError"]] = {}
 class RaftKVError(Exception):
     """Base of all errors of raftkv.
 
-    `details` is a mapping of plain values (str, int, bytes, list, dict, None) that is sent with the error, for example
-    the known leader in `not_leader`.
+    Catch it to handle any failure of a call, and check `may_have_happened` before you repeat a write.
+
+    Attributes:
+        code: A stable name for the kind of error, such as "not_leader". The command line and HTTP use the same codes.
+        details: Further facts as plain values (str, int, bytes, list, dict, None), such as the known leader in
+            NotLeader. They are sent with the error.
+        may_have_happened: False if the request has changed nothing and never will. True if a write may have been
+            applied.
+        retryable: Whether the cause is temporary, so that the same call can succeed later. That does not make a retry
+            safe: check `may_have_happened`, too.
     """
 
     __module__ = "raftkv.errors"
@@ -21,7 +29,6 @@ class RaftKVError(Exception):
     details: dict[str, Any]
     may_have_happened: bool = False
     retryable: ClassVar[bool] = False
-    """The cause is temporary, so the same call can succeed later. If it may have happened, first check if it did."""
 
     def __init__(
         self, message: str = "", *, details: Mapping[str, Any] | None = None, may_have_happened: bool | None = None
@@ -44,7 +51,11 @@ class RaftKVError(Exception):
 
 
 class InvalidRequest(RaftKVError):
-    """The request is malformed."""
+    """The request is malformed.
+
+    An argument is invalid or exceeds a limit, or an object was used in the wrong way, such as in another event loop.
+    Repeating the call will not help; the message says what to correct.
+    """
 
     __module__ = "raftkv.errors"
 
@@ -55,7 +66,7 @@ SESSIONS_ADVICE: Final = "use fewer clients, and reuse them: the session of a cl
 
 
 def how_to_raise(limit: str) -> str:
-    """The end of a message about a limit of the cluster."""
+    """The advice with which a message about an exceeded limit of the cluster ends."""
     return f"`raftkv limits set {limit}=...` raises the limit"
 
 

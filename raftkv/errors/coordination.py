@@ -4,20 +4,31 @@ from raftkv.errors.base import InvalidRequest, RaftKVError
 
 
 class NotAcquired(RaftKVError):
-    """Not acquired within the timeout; the request has left the queue."""
+    """Not acquired within the timeout; the request has left the queue.
 
-    # details: name
+    Locks, semaphores, barriers, claims and pool requests raise it; the message says what was awaited. Try again, or
+    allow a longer timeout. For a lock, `raftkv lock NAME --queue` shows who holds it. `details` may have the `name` of
+    what was requested, or the `id` of a pool request.
+    """
+
     code = "not_acquired"
 
 
 class LockLost(RaftKVError):
-    """A lock, claim or grant is no longer held: its lease expired or could not be renewed."""
+    """A lock, claim or grant is no longer held: its lease expired or could not be renewed.
+
+    Another client may hold it already, so stop the work that relied on it.
+    """
 
     code = "lock_lost"
 
 
 class NotHeld(RaftKVError):
-    """The lock, claim or grant is not held, so it cannot be released."""
+    """The lock, claim or grant is not held, so it cannot be released.
+
+    It was never acquired, was released before, or belongs to the parent of this forked process. Release it once,
+    through the object that acquired it.
+    """
 
     code = "not_held"
 
@@ -26,43 +37,64 @@ class NotHeld(RaftKVError):
 
 
 class PoolNotFound(RaftKVError):
-    """There is no pool with this name."""
+    """There is no pool with this name.
+
+    Check the name, or create the pool first.
+    """
 
     code = "pool_not_found"
 
 
 class PoolExists(RaftKVError):
-    """A pool with this name already exists."""
+    """A pool with this name already exists.
+
+    Creating a pool raises it. Choose another name, or change the existing pool.
+    """
 
     code = "pool_exists"
 
 
 class PoolBusy(RaftKVError):
-    """The pool cannot be deleted: it has grants or waiting requests."""
+    """The pool cannot be deleted: it has grants or waiting requests.
+
+    Wait until the grants are released and the requests have ended, then delete the pool.
+    """
 
     code = "pool_busy"
 
 
 class DemandTooLarge(InvalidRequest):
-    """The request exceeds the capacity of the pool or the quota of the tenant."""
+    """The request exceeds the capacity of the pool or the quota of the tenant.
+
+    Waiting would not help. Ask for less, or have the capacity or the quota raised.
+    """
 
     code = "demand_too_large"
 
 
 class PoolRequestExists(RaftKVError):
-    """Another request already uses this id."""
+    """Another request already uses this id.
+
+    Give each pool request an id of its own.
+    """
 
     code = "pool_request_exists"
 
 
 class PoolRequestNotFound(RaftKVError):
-    """There is no request with this id."""
+    """There is no request with this id.
+
+    The request was released or withdrawn, has waited too long, or its lease has ended. Make a new request.
+    """
 
     code = "pool_request_not_found"
 
 
 class TooManyPoolRequests(RaftKVError):
-    """The maximum number of pool requests (pool_requests_max), a share of it, or the quota of a role is reached."""
+    """The maximum number of pool requests (pool_requests_max), a share of it, or the quota of a role is reached.
+
+    Both granted and waiting requests count. Release or withdraw some, or have the limit raised.
+    """
 
     code = "too_many_pool_requests"
 
@@ -71,15 +103,20 @@ class TooManyPoolRequests(RaftKVError):
 
 
 class JobNotFound(RaftKVError):
-    """There is no job with this id."""
+    """There is no job with this id.
+
+    Check the id and the name of the queue. The job may also have been deleted.
+    """
 
     code = "job_not_found"
 
 
 class JobState(RaftKVError):
-    """This operation is not allowed in the job's current state."""
+    """This operation is not allowed in the job's current state.
 
-    # details: state
+    Read the job again before you decide what to do. `details` usually has its `state`.
+    """
+
     code = "job_state"
 
 
@@ -87,6 +124,9 @@ class JobState(RaftKVError):
 
 
 class QueueEmpty(RaftKVError):
-    """The rendezvous queue is empty."""
+    """The rendezvous queue is empty.
+
+    A pop that does not block raises it. Try again later, or use a blocking pop.
+    """
 
     code = "queue_empty"
