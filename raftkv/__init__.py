@@ -1,7 +1,10 @@
-"""raftkv: a Raft consensus key-value store. This module is the public client library (docs/client.md).
+"""raftkv is a replicated key-value store for job state, rendezvous and locks. This module is its client library.
 
-`async with raftkv.connect("a:2379,b:2379") as kv:` or `with raftkv.Client("a:2379") as kv:`. Names are loaded at their
-first use, so that the command line starts without asyncio and the server without the client.
+    with raftkv.Client("a:2379,b:2379") as kv:  # with asyncio: `async with raftkv.connect(...) as kv:`
+        kv.put("job/1", "queued")
+
+`help(raftkv.Client)` lists all methods: keys, transactions, watches, leases, and recipes such as `lock`, `queue` and
+`jobs`. Errors derive from RaftKVError (see `raftkv.errors`). `raftkv dev` in a shell starts a cluster to try them on.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -125,10 +128,15 @@ _NAMES = {
     "client.verbs": "AsyncGuarded",
     "integrations.filelock": "FileLock",
 }
-"""What this module has, by its home. It also has all errors."""
+"""The public names, by the module that defines them. All error classes are public, too.
+
+Names are imported at their first use, so that the command line starts without asyncio, and the server without the
+client.
+"""
 _HOME = {name: f"raftkv.{module}" for module, names in _NAMES.items() for name in names.split()}
 
-if not TYPE_CHECKING:  # type checkers find names that do not exist
+# Type checkers must not see `__getattr__`, or they would accept names that do not exist.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
         from importlib import import_module
@@ -149,7 +157,8 @@ def __dir__() -> list[str]:
     from raftkv.errors import all_codes
 
     names = {*globals(), *__all__, *_HOME, *(error.__name__ for error in all_codes().values())}
-    return sorted(names if find_spec("filelock") else names - {"FileLock"})  # help() loads all of them
+    # help() imports every listed name, so leave out FileLock if its dependency is not installed.
+    return sorted(names if find_spec("filelock") else names - {"FileLock"})
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""The asyncio client that carries out what a blocking one has started, in an event loop with a thread of its own."""
+"""Runs the calls of the blocking client's `start` on an asyncio client, whose event loop has a thread of its own."""
 
 import asyncio
 import threading
@@ -28,7 +28,7 @@ class Starter(Protocol):
 
 
 class BackgroundClient(AsyncClient):
-    """It has the cluster, the options and the kind of engine of a blocking client, however that was made."""
+    """An asyncio client with the same cluster, options and kind of engine as the given blocking client."""
 
     def __init__(self, starter: Starter) -> None:
         options = starter._options
@@ -48,10 +48,14 @@ def _refuse(method: str, /, *args: object, **options: object) -> NoReturn:
 
 
 _green_loops: dict[int, tuple[asyncio.AbstractEventLoop, threading.Thread]] = {}
-"""By generation of forks. The threads of gevent and eventlet share one of the system, which can run only one loop."""
+"""The shared event loop and its thread, by fork generation, for gevent and eventlet.
+
+All of their green threads run in one thread of the operating system, which can run only one event loop.
+"""
 
 
 def _are_threads_green() -> bool:
+    """Whether gevent or eventlet has patched `threading`."""
     return threading.get_ident.__module__ != "_thread"
 
 
@@ -61,13 +65,17 @@ def _running_loop(is_shared: bool) -> tuple[asyncio.AbstractEventLoop, threading
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="raftkv-background", daemon=True)
     if is_shared:
-        _green_loops[fork.generation] = loop, thread  # before the start, during which other greenlets run
+        # Register the loop before starting the thread, because other greenlets run during the start.
+        _green_loops[fork.generation] = loop, thread
     thread.start()
     return loop, thread
 
 
 class Background:
-    """Thread-safe. A forked child needs a new one: the thread stays with the parent."""
+    """The asyncio client and the event loop behind one blocking client.
+
+    It is thread-safe. A forked child needs a new instance, because the loop's thread exists only in the parent.
+    """
 
     def __init__(self, starter: Starter) -> None:
         self._kv = BackgroundClient(starter)
@@ -82,7 +90,8 @@ class Background:
         """End all calls that still run, and close the client."""
         if self._loop.is_closed():
             return
-        if threading.current_thread() is self._thread:  # in a callback of a future: it cannot wait for itself
+        # A callback of a future runs in the loop's own thread, which cannot wait for itself.
+        if threading.current_thread() is self._thread:
             self._loop.create_task(self._end()).add_done_callback(lambda _: self._is_shared or self._loop.stop())
             return
         try:

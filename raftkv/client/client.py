@@ -22,9 +22,35 @@ P = ParamSpec("P")
 
 
 class AsyncClient(AsyncBaseClient):
-    """A client for one event loop. All its calls share one connection per member; use it from as many tasks as needed.
+    """A client for asyncio. `raftkv.connect` makes one, with the same arguments.
 
-    `raftkv.connect` makes one, and describes the arguments.
+    The client connects at its first call, and belongs to the event loop of that call. Share it among all tasks of that
+    loop: their calls use one connection per member. Close it with `async with` or `close`.
+
+    Args:
+        endpoints: The client addresses of one or more members, as "host1:2379,host2:2379" or as a sequence. The scheme
+            https:// selects TLS, and etcd:// or etcds:// an etcd cluster. The default is RAFTKV_ENDPOINTS, or else
+            127.0.0.1:2379. Only with this default are the cluster name, the login and the TLS settings that you leave
+            out read from the RAFTKV_ variables of the command line.
+        cluster_name: Refuse a cluster of any other name, with ClusterMismatch. None accepts any name.
+        timeout: The deadline in seconds of each call that has no `timeout` of its own. If you set neither, it is 5
+            seconds, and up to 30 for a cluster that is just starting.
+        attempt_timeout: Seconds to wait for a silent member before asking another. None means a third of `timeout`, at
+            most 1 second.
+        session: Whether a write whose answer was lost is retried, and applied exactly once. If False, such a write
+            raises OutcomeUnknown.
+        connection_lifetime: Seconds after which a connection is replaced, give or take 10 %.
+        idle_check_after: A connection that was idle for this many seconds must answer a ping before it is reused.
+        client_name: The name by which the client introduces itself to members.
+        user: The user as whom each connection logs in. None means no login with a password.
+        password: The password of `user`.
+        tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
+        lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
+            revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else False.
+
+    Raises:
+        ConfigError: An argument or an environment variable is invalid.
+        MissingExtra: The endpoints are those of etcd, and gRPC is not installed.
     """
 
     def __init__(
@@ -57,24 +83,64 @@ class AsyncClient(AsyncBaseClient):
         self._open_engine(factory, options)
 
     def start(self, call: Callable[[Self], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
-        """Send now and wait later: `saved = kv.start(lambda kv: kv.put("k", "v"))`, then `await saved`.
+        """Start a call now, and collect its result later.
 
-        `saved.cancel()` ends a call that waits.
+        Args:
+            call: A function that gets this client and returns a coroutine.
+
+        Returns:
+            The task that runs the call. Its `cancel()` ends a call that is waiting.
+
+        Examples:
+            >>> counting = kv.start(lambda kv: kv.increment("steps"))
+            >>> await counting
+            1
         """
         return asyncio.create_task(call(self))
 
 
 def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
-    def connect(*args: P.args, **kwargs: P.kwargs) -> AsyncClient:
-        """A client for asyncio: `async with raftkv.connect("a:2379,b:2379") as kv:`. It connects with its first call.
+    """Build `connect` with the signature of `cls`, so that type checkers and `help()` show its arguments."""
 
-        `cluster_name` pins the cluster: another one is refused with ClusterMismatch. `timeout` (seconds) is the
-        deadline of a call, `attempt_timeout` the limit for one member within it (default: a third of `timeout`, at most
-        1 s). With `session=False` an uncertain write raises OutcomeUnknown instead of being repeated. Each connection
-        logs in as `user`, if one is given. It uses TLS with `tls`, or with endpoints that begin with https://.
-        `connection_lifetime` and `idle_check_after` are seconds, too. `lease_process`: a second process renews leases
-        while a call keeps the GIL, and revokes them when this one is killed (default: RAFTKV_LEASE_PROCESS, else False;
-        Linux only). Raises ConfigError, and MissingExtra for etcd:// without gRPC.
+    def connect(*args: P.args, **kwargs: P.kwargs) -> AsyncClient:
+        """Make a client for asyncio: `async with raftkv.connect("a:2379,b:2379") as kv:`.
+
+        The client connects at its first call, and belongs to the event loop of that call. Share it among all tasks of
+        that loop.
+
+        Args:
+            endpoints: The client addresses of one or more members, as "host1:2379,host2:2379" or as a sequence. The
+                scheme https:// selects TLS, and etcd:// or etcds:// an etcd cluster. The default is RAFTKV_ENDPOINTS,
+                or else 127.0.0.1:2379. Only with this default are the cluster name, the login and the TLS settings
+                that you leave out read from the RAFTKV_ variables of the command line.
+            cluster_name: Refuse a cluster of any other name, with ClusterMismatch. None accepts any name.
+            timeout: The deadline in seconds of each call that has no `timeout` of its own. If you set neither, it is 5
+                seconds, and up to 30 for a cluster that is just starting.
+            attempt_timeout: Seconds to wait for a silent member before asking another. None means a third of
+                `timeout`, at most 1 second.
+            session: Whether a write whose answer was lost is retried, and applied exactly once. If False, such a write
+                raises OutcomeUnknown.
+            connection_lifetime: Seconds after which a connection is replaced, give or take 10 %.
+            idle_check_after: A connection that was idle for this many seconds must answer a ping before it is reused.
+            client_name: The name by which the client introduces itself to members.
+            user: The user as whom each connection logs in. None means no login with a password.
+            password: The password of `user`.
+            tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
+            lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
+                revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else
+                False.
+
+        Returns:
+            The client. Close it with `async with` or `close`.
+
+        Raises:
+            ConfigError: An argument or an environment variable is invalid.
+            MissingExtra: The endpoints are those of etcd, and gRPC is not installed.
+
+        Examples:
+            >>> async with raftkv.connect() as kv:
+            ...     await kv.increment("steps")
+            1
         """
         return cls(*args, **kwargs)
 

@@ -1,11 +1,11 @@
 """The interface of engines. An engine carries the commands of one client to a cluster, and brings the answers back.
 
-Verbs, kept leases, takes, backups and recipes stand above it, so they are the same with every engine. There are native
-engines (aio/, threads/), engines for an etcd cluster, those in memory (raftkv.testing), and that of a member for its
-console. engine_choice.py chooses among them.
+Verbs, kept leases, takes, backups and recipes are built on it, so they work with every engine: native (aio/,
+threads/), etcd, in memory (raftkv.testing), and inside a member for its console. engine_choice.py chooses among them.
 
-Each Protocol has a form for asyncio and one for threads. The docstrings of the former hold for both. Times are seconds,
-and a timeout of None is that of the client. A `kind` is one of retry.py. Commands end with an answer or a RaftKVError.
+Each Protocol has an asyncio form and a blocking form, and the docstrings of the asyncio form apply to both. Times are
+in seconds; a timeout of None means the client's timeout. The kinds of commands are defined in retry.py. Every command
+ends with an answer or a RaftKVError.
 """
 
 from typing import Any, Awaitable, Callable, Mapping, Protocol, Sequence, TypeAlias, TypeVar
@@ -18,13 +18,13 @@ from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
 
 AsyncSubmit: TypeAlias = Callable[[Command, int, float | None], Awaitable[Answer]]
-"""Sends a command of a kind, within a timeout."""
+"""Sends a command, given its kind and a timeout."""
 Submit: TypeAlias = Callable[[Command, int, float | None], Answer]
 
 Status: TypeAlias = Mapping[str, Any] | RaftKVError
-"""The status of a member, or why there is none."""
+"""The status of a member, or the error that prevented asking it."""
 
-# The classes of watches that users get are parameters, because they are defined above this file.
+# The watch classes are type parameters, because they are defined in a higher layer that this file must not import.
 AsyncWatch_co = TypeVar("AsyncWatch_co", covariant=True)
 Watch_co = TypeVar("Watch_co", covariant=True)
 
@@ -39,14 +39,14 @@ class Renewer(Protocol):
         """Stop renewing a lease."""
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease that is not renewed any more, in the background: after an outage, when the cluster is back.
+        """Revoke in the background a lease that is no longer renewed. During an outage, do so when the cluster is back.
 
-        The garbage collector may call this.
+        This may be called from the garbage collector.
         """
 
 
 class AsyncEngine(Protocol[AsyncWatch_co]):
-    """The engine of an asyncio client. It opens nothing before its first use, and belongs to the event loop of that."""
+    """The engine of an asyncio client. It opens nothing until its first use, and then belongs to that event loop."""
 
     @property
     def options(self) -> Options: ...
@@ -56,37 +56,41 @@ class AsyncEngine(Protocol[AsyncWatch_co]):
         """The endpoints, and what is known of the members."""
 
     def bind(self) -> AsyncSubmit:
-        """The function that sends commands. The client keeps it, so that the engine adds no call to a put.
+        """Return the function that sends commands. The client stores it, which saves one function call per request.
 
-        Raises ClientClosed, and InvalidRequest in another event loop than the engine's.
+        Raises ClientClosed, and InvalidRequest outside the engine's event loop.
         """
 
     def new_session(self, window: int) -> AsyncSubmit:
-        """As `bind`, but in a new session with at most `window` writes under way.
+        """Like `bind`, but the function uses a new session with at most `window` writes in flight.
 
-        Other writes cannot push their answers out of the session. Where no answers are kept, this is `bind`.
+        The client's other writes cannot evict the answers that this session keeps. If the engine keeps no answers,
+        this is the same as `bind`.
         """
 
     def wait(self, command: Command, timeout_s: float | None) -> Awaitable[Answer]:
         """Send a command that the member answers when a condition holds. Other commands do not wait behind it."""
 
     def ask(self, address: str, command: Command, timeout_s: float | None) -> Awaitable[Answer]:
-        """Send a command to this member only, and wait for as long as it shows that it is alive."""
+        """Send a command to this member only. Within the timeout, keep waiting while the member shows signs of life."""
 
     async def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> list[Status]:
         """The status of the member at each address."""
 
     def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> AsyncWatch_co:
-        """A watch that starts at its first use, and ends with the engine at the latest. Raises ClientClosed."""
+        """Make a watch, which starts at its first use and ends when the engine closes at the latest.
+
+        Raises ClientClosed.
+        """
 
     def lease_renewer(self) -> Renewer:
-        """What keeps the client's leases alive. Its renewals do not wait behind other commands. Raises ClientClosed."""
+        """The renewer of the client's leases. Its renewals do not queue behind other commands. Raises ClientClosed."""
 
     async def hash(self, password: str) -> str:
-        """What is sent instead of a password. This can take tens of milliseconds."""
+        """Hash a password, so that the password itself need not be sent. This can take tens of milliseconds."""
 
     def check_loop(self) -> None:
-        """Raise InvalidRequest in another event loop than the engine's."""
+        """Raise InvalidRequest if this is not the engine's event loop."""
 
     async def close(self, idle_leases: Sequence[int]) -> None:
         """End all calls and watches, and revoke the leases that are kept alive and those with these ids.
@@ -130,9 +134,9 @@ class EngineFactory(Protocol[AsyncWatch_co, Watch_co]):
 
     @property
     def target(self) -> Target:
-        """The target for `make_options`: without the endpoints' scheme and TLS settings if the engines handle those."""
+        """The target to pass to `make_options`. It has no scheme and no TLS settings if the engines handle TLS."""
 
     def open_async(self, options: Options) -> AsyncEngine[AsyncWatch_co]:
-        """Raises ConfigError, and MissingExtra."""
+        """Make the engine for an asyncio client. Raises ConfigError or MissingExtra."""
 
     def open(self, options: Options) -> Engine[Watch_co]: ...

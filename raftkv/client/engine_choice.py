@@ -20,12 +20,15 @@ if TYPE_CHECKING:
 Factory: TypeAlias = "EngineFactory[AsyncWatch, Watch]"
 
 TEST_VARIABLE: Final = "RAFTKV_IN_MEMORY_TEST"
-"""The fixture of raftkv.testing sets it. Only the processes that the test starts come to read it."""
+"""Set by the fixture of raftkv.testing.
+
+The fixture replaces `choose_engine` in the test's own process, so only processes that the test starts see the variable.
+"""
 TEST_ENDPOINTS: Final = "raftkv-in-memory-test.invalid:1"
-"""The fixture puts it into RAFTKV_ENDPOINTS. It is an address, for programs that parse it, but no host has it."""
+"""The fixture's value for RAFTKV_ENDPOINTS. It is a valid address for programs that parse it, but it never resolves."""
 
 clients: Final[dict[int, "ref[Any]"]] = {}
-"""All clients of this process by their ids, so that raftkv.testing can move those that are older than a test."""
+"""All clients of this process by `id()`, so that raftkv.testing can redirect clients that were made before a test."""
 
 
 def remember(client: object) -> None:
@@ -35,13 +38,14 @@ def remember(client: object) -> None:
 
 
 def choose_engine(target: Target) -> Factory:
-    """What makes the engines for this target. Raises ConfigError."""
+    """The factory of engines for this target. Raises ConfigError."""
     if environ.get(TEST_VARIABLE):
         raise ConfigError(
             "a test with raftkv_cluster has started this process, which cannot reach that cluster in memory: "
             f"to let it use a real one, unset {TEST_VARIABLE} and give it the endpoints"
         )
-    if TEST_ENDPOINTS in str(target.endpoints):  # a text, or several
+    # `str` covers both a single string and a sequence of endpoints.
+    if TEST_ENDPOINTS in str(target.endpoints):
         raise ConfigError(
             "these endpoints were copied from RAFTKV_ENDPOINTS during a test with raftkv_cluster, whose cluster in "
             "memory cannot be reached from here: to use a real one, give its endpoints"

@@ -1,8 +1,9 @@
-"""Which takes of a client share a session. `blocking/lanes.py` is generated from this file.
+"""Lanes: the separate sessions in which a client's takes run. `blocking/lanes.py` is generated from this file.
 
-A session keeps a limited number of bytes of answers, and drops the oldest ones first. So takes do not use the session
-of the other writes, but that of a lane, which has one write under way at a time: nothing can push its answer out before
-the client has received it. A client makes a few lanes as it needs them, and the takes of one prefix use the same one.
+A session keeps a limited number of bytes of answers for retries, and evicts the oldest first. A take must not lose its
+answer, so it does not use the session of the other writes. It uses a lane, which has only one write in flight, so
+nothing can evict that answer before the client has received it. A client makes a few lanes on demand, and all takes of
+one prefix use the same lane.
 """
 
 from typing import Awaitable, Callable, Final
@@ -13,13 +14,13 @@ from raftkv.client.results import KeyValue
 from raftkv.errors import DeadlineExceeded
 
 LANE_WINDOW: Final = 1
-"""How many writes of a lane's session can be under way."""
+"""How many writes of a lane's session can be in flight."""
 LANES_MAX: Final = 4
 PREFIXES_MAX: Final = 1024
 
 
 class AsyncLane:
-    """A session for some takes. `submit` sends a command in it."""
+    """A session in which takes run one at a time. `submit` sends a command in that session."""
 
     def __init__(self, submit: AsyncSubmit) -> None:
         self.submit = submit
@@ -38,7 +39,7 @@ class AsyncLane:
 
 
 class AsyncLanes:
-    """The lanes of one client in one process. `new_session` is that of its engine."""
+    """The lanes of one client in one process. `new_session` is the method of the client's engine."""
 
     def __init__(self, new_session: Callable[[int], AsyncSubmit]) -> None:
         self._new_session = new_session
@@ -51,6 +52,6 @@ class AsyncLanes:
             self._numbers.clear()
         number = self._numbers.setdefault(prefix, len(self._numbers) % LANES_MAX)
         if number not in self._lanes:
-            # If two threads come at once, both get the first lane. The session of the other one never connects.
+            # If two threads race here, both get the lane that was stored first. The other session never connects.
             self._lanes.setdefault(number, AsyncLane(self._new_session(LANE_WINDOW)))
         return self._lanes[number]

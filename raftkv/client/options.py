@@ -1,4 +1,4 @@
-"""The options of both clients, with their defaults and checks, and the variables that give them."""
+"""The options of both clients, with their defaults, their checks, and the environment variables that can set them."""
 
 from os import environ
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
@@ -13,9 +13,9 @@ from raftkv.errors import ConfigError
 
 
 class DefaultTimeout(float):
-    """The default of the argument `timeout`.
+    """Marks the default of the argument `timeout`.
 
-    Unlike the same number from a program, it gives way to the start of a cluster (retry.py).
+    The default is extended while a cluster is starting (retry.py). The same number, passed explicitly, is not.
     """
 
     __slots__ = ()
@@ -31,7 +31,7 @@ ASYNC_CLIENT_NAME: Final = "raftkv-python-async"
 
 
 class DefaultEndpoints(str):
-    """The default of the argument `endpoints`. Unlike the same text from a program, it gives way to the environment."""
+    """Marks the default of the argument `endpoints`. The environment overrides it, but not an explicit equal string."""
 
     __slots__ = ()
 
@@ -40,7 +40,7 @@ DEFAULT_ENDPOINTS: Final = DefaultEndpoints("127.0.0.1:2379")
 
 
 class Options(NamedTuple):
-    """Times are in seconds. docs/client.md describes each option."""
+    """The validated options of a client. Times are in seconds. The docstring of Client describes the arguments."""
 
     cluster_name: str | None = None
     timeout_s: float = DEFAULT_TIMEOUT_S
@@ -53,10 +53,10 @@ class Options(NamedTuple):
     """Name and password of a user."""
     tls: TlsConnector | None = None
     connections_max: int = CONNECTIONS_MAX
-    """Per member. Only the native engine for threads has several."""
+    """The maximum number of connections per member. Only the native blocking engine has a pool of them."""
     lease_process: bool = False
     greeted_by: set[str] | None = None
-    """The endpoints that have greeted this client. Its connections add to it."""
+    """The endpoints that have completed a handshake with this client. Each connection adds its endpoint."""
 
     @property
     def user(self) -> str | None:
@@ -64,12 +64,13 @@ class Options(NamedTuple):
 
     @property
     def connect_timeout_s(self) -> float:
-        """For the connection and its greeting: two round trips, whereas an attempt includes a disk write."""
+        """The time to connect and complete the handshake: half of an attempt, which also has to cover a disk write."""
         return self.attempt_timeout_s / 2
 
     def awaits_start(self, timeout_s: float) -> bool:
-        """Whether a call with this timeout may take longer while the cluster is just starting: nobody has chosen the
-        timeout.
+        """Whether a call with this timeout is extended while the cluster is starting.
+
+        That is the case only if the program has chosen a timeout neither for the client nor for the call.
         """
         return isinstance(self.timeout_s, DefaultTimeout) and abs(timeout_s - self.timeout_s) < 0.001
 
@@ -88,12 +89,15 @@ class Options(NamedTuple):
         )
 
     def draw_lifetime_s(self, drawn: float) -> float:
-        """Randomised, so that clients that started together do not reconnect together."""
+        """The lifetime of a connection, with jitter so that clients that started together do not reconnect together.
+
+        `drawn` is a random number in [0, 1).
+        """
         return self.lifetime_s * (1 + LIFETIME_JITTER * (drawn - 0.5))
 
 
 class Target(NamedTuple):
-    """Which cluster a client talks to, and how it shows who it is. The fields are arguments of both clients."""
+    """Which cluster a client talks to, and how it authenticates. The fields are arguments of both clients."""
 
     endpoints: str | Sequence[str]
     cluster_name: str | None
@@ -105,12 +109,11 @@ class Target(NamedTuple):
 def find_target(
     endpoints: str | Sequence[str], cluster_name: str | None, user: str | None, password: str, tls: Tls | None
 ) -> Target:
-    """The arguments as they are.
+    """Combine the arguments of a client with the environment. Raises ConfigError.
 
-    Without endpoints, the variables of the command line (docs/cli.md) replace those that are not given.
-
-    The password of a `user` can be in RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset.
-    Raises ConfigError.
+    If the program has given endpoints, the arguments are used unchanged. Otherwise the environment variables of the
+    command line (docs/cli.md) fill in the arguments that are missing. The password for a given `user` can then come
+    from RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset.
     """
     if not isinstance(endpoints, DefaultEndpoints):
         return Target(endpoints, cluster_name, user, password, tls)
@@ -135,7 +138,7 @@ def speaks_etcd(endpoints: Any) -> bool:
     return isinstance(first, str) and first.lstrip().lower().startswith(("etcd://", "etcds://"))
 
 
-# The variables. The command line reads them by the same functions.
+# Environment variables. The command line reads them with the same functions.
 
 SWITCH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -149,7 +152,7 @@ def variable(environment: Mapping[str, str], name: str, *, is_secret: bool = Fal
 
 
 def _switch_of(environment: Mapping[str, str], name: str) -> bool:
-    """False if the variable is not set. Raises ValueError."""
+    """The value of a boolean environment variable, or False if it is unset. Raises ValueError."""
     text = variable(environment, name) or "false"
     if text.lower() not in SWITCH:
         raise ValueError(f"{name} is neither true nor false, but {text!r}")
@@ -157,7 +160,10 @@ def _switch_of(environment: Mapping[str, str], name: str) -> bool:
 
 
 def login_of(options: Mapping[str, object], environment: Mapping[str, str]) -> tuple[str | None, str | None]:
-    """Returns user name and password. As in etcdctl, --user can have both (NAME:PASSWORD). Raises ValueError."""
+    """The user name and the password from the command line's options or the environment. Raises ValueError.
+
+    As in etcdctl, --user can have both, as NAME:PASSWORD.
+    """
     where, text = "--user", options.get("--user")
     if text is None:
         where, text = "RAFTKV_USER", variable(environment, "RAFTKV_USER", is_secret=True)
@@ -175,7 +181,7 @@ def login_of(options: Mapping[str, object], environment: Mapping[str, str]) -> t
 
 
 def _endpoints_of(environment: Mapping[str, str]) -> str | None:
-    """Raises ValueError that names the variable and the invalid part."""
+    """The value of RAFTKV_ENDPOINTS, if it is set. Raises ValueError, which names the variable and the invalid part."""
     text = variable(environment, "RAFTKV_ENDPOINTS")
     if text is not None and not speaks_etcd(text):
         try:
@@ -186,9 +192,9 @@ def _endpoints_of(environment: Mapping[str, str]) -> str | None:
 
 
 def tls_of(options: Mapping[str, object], environment: Mapping[str, str]) -> Tls | None:
-    """The TLS settings of the command line's options, and of the variables for the others. None if there are none.
+    """The TLS settings from the command line's options, with environment variables for the options that are missing.
 
-    Raises ValueError.
+    Returns None if there are no settings. Raises ValueError.
     """
 
     def given(name: str) -> str | None:
@@ -203,7 +209,10 @@ def tls_of(options: Mapping[str, object], environment: Mapping[str, str]) -> Tls
 
 
 def _wants_lease_process(argument: bool | None) -> bool:
-    """Raises ConfigError. The variable describes the program and not its cluster, so it counts with any endpoints."""
+    """Whether to use a lease process. Raises ConfigError.
+
+    RAFTKV_LEASE_PROCESS describes the program, not its cluster, so it also applies when endpoints are given.
+    """
     if argument is not None and not isinstance(argument, bool):
         raise ConfigError(f"lease_process must be True, False or None, not {argument!r}")
     try:
@@ -227,7 +236,7 @@ def make_options(
     name: str,
     lease_process: bool | None = False,
 ) -> Options:
-    """Raises ConfigError, which names the invalid option."""
+    """Validate the arguments of a client and build its Options. Raises ConfigError, which names the invalid option."""
     for argument, value in (
         ("timeout", timeout),
         ("attempt_timeout", attempt_s),

@@ -1,7 +1,8 @@
-"""What the client's methods return: named tuples, built from the items of an answer.
+"""The results of the client's methods, and the functions that build them from the items of an answer.
 
-Named tuples are built in a third of a dataclass's time, are immutable, and need no import that the command line would
-have to wait for. KeyValue has its fields in the order of the wire (wire/commands.py), so `KeyValue(*items)` decodes it.
+Results are named tuples: those are built in a third of a dataclass's time, are immutable, and need no import that
+would delay the command line. KeyValue has its fields in wire order (wire/commands.py), so `KeyValue(*items)` decodes
+it.
 """
 
 import sys
@@ -13,13 +14,22 @@ from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValue
 
 
 class KeyValue(NamedTuple):
-    """One key at one revision, as in etcd."""
+    """A key with its value and metadata at one revision, as in etcd.
+
+    Attributes:
+        key: The key.
+        create_revision: The revision at which the key was created. A key that is deleted and written again gets a new
+            one.
+        mod_revision: The revision of the last write to the key.
+        version: The number of writes since the key was created, which is 1 after the first put.
+        lease: The id of the lease that the key is attached to, or 0.
+        value: The value.
+    """
 
     key: bytes
     create_revision: Revision
     mod_revision: Revision
     version: int
-    """The number of writes since the key was created; 1 after the first put."""
     lease: int
     value: bytes
 
@@ -30,11 +40,11 @@ class KeyValue(NamedTuple):
 
 
 DEV_MODE: Final = sys.flags.dev_mode
-"""As with `python -X dev`."""
+"""Whether Python runs in development mode (`python -X dev`)."""
 
 
 class ComparedValue(bytes):
-    """What `get` returns in DEV_MODE. It warns of a comparison with text, which is always false."""
+    """The bytes that `get` returns in DEV_MODE. They warn when compared with a str, which they never equal."""
 
     __slots__ = ()
     __hash__ = bytes.__hash__
@@ -56,41 +66,59 @@ def _warn_of_text(other: object) -> None:
 
 
 class PutResult(NamedTuple):
-    """A put that was committed and applied."""
+    """The result of a put.
+
+    Attributes:
+        revision: The revision of the write.
+        prev_kv: The key before the write. None if it did not exist, or without `prev_kv=True`.
+    """
 
     revision: Revision
     prev_kv: KeyValue | None
-    """The key before the write, with `prev_kv=True`."""
 
 
 class DeleteResult(NamedTuple):
-    """A deletion that was committed and applied."""
+    """The result of a deletion.
+
+    Attributes:
+        revision: The revision of the store after the deletion.
+        deleted: The number of deleted keys.
+        prev_kvs: The deleted keys with their values. Empty without `prev_kv=True`.
+    """
 
     revision: Revision
     deleted: int
     prev_kvs: list[KeyValue]
-    """The deleted keys and values, with `prev_kv=True`."""
 
 
 class RangeResult(NamedTuple):
-    """Keys of one range at one revision."""
+    """The keys of a range at one revision. To loop over the keys, use `kvs`.
+
+    Attributes:
+        kvs: The keys with their values.
+        more: Whether the range has more keys than `kvs`.
+        count: The number of keys in the range, including those beyond `limit` unless `counted=False` was given.
+        revision: The revision at which the range was read.
+    """
 
     kvs: list[KeyValue]
     more: bool
-    """The range holds more keys than `kvs`."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which is useless for a range
-    """The number of keys in the range, whatever `limit` is."""
     revision: Revision
-    """The revision at which the range was read."""
 
 
 class TxnResult(NamedTuple):
-    """A transaction that was committed and applied."""
+    """The result of a transaction.
+
+    Attributes:
+        succeeded: True if all comparisons held and the `then` branch ran, False if the `else_` branch ran.
+        responses: One result for each operation of that branch, in order: a PutResult, a DeleteResult, a RangeResult
+            (also for Get) or a TxnResult.
+        revision: The revision of the store after the transaction.
+    """
 
     succeeded: bool
-    """Whether all comparisons held: then the `then` branch was executed, otherwise the `else_` branch."""
     responses: list["OperationResult"]
-    """One result per operation of the executed branch, in its order."""
     revision: Revision
 
 
@@ -98,51 +126,70 @@ OperationResult: TypeAlias = PutResult | DeleteResult | RangeResult | TxnResult
 
 
 class WaitResult(NamedTuple):
-    """The condition of a wait holds."""
+    """The result of `wait_for`.
+
+    Attributes:
+        revision: The revision at which the condition holds.
+        kvs: The keys at that revision, in the order in which they were given. A key that does not exist is None.
+    """
 
     revision: Revision
-    """The revision at which it holds."""
     kvs: list[KeyValue | None]
-    """The keys at that revision, in the order in which they were given; None for one that does not exist."""
 
 
 class Member(NamedTuple):
-    """A member of the cluster, as in the replicated log."""
+    """A member of the cluster, as recorded in the replicated log.
+
+    A member that is neither a voter nor a learner has been recorded, but is not part of the cluster yet.
+
+    Attributes:
+        id: The id of the member.
+        name: The name of the member.
+        address: The address for clients, as HOST:PORT. Empty until the member has reported to the cluster.
+        peer_address: The address for other members, as HOST:PORT.
+        voter: Whether the member has a vote.
+        learner: Whether the member receives the log without having a vote.
+    """
 
     id: NodeId
     name: str
     address: str
-    """Its client address, host:port."""
     peer_address: str
     voter: bool
     learner: bool = False
-    """It receives the log and has no vote.
-
-    Neither voter nor learner: it is in the log, but not part of the cluster yet.
-    """
 
 
 class GrantedLease(NamedTuple):
-    """A lease that was granted."""
+    """The result of `lease_grant`. Nothing renews this lease automatically.
+
+    Attributes:
+        id: The id of the lease.
+        ttl: The granted TTL in seconds. A requested TTL below the cluster's minimum is raised to that minimum.
+    """
 
     id: int
     ttl: float
-    """Its TTL in seconds. A requested TTL below the cluster's minimum is raised to it."""
 
 
 class LeaseInfo(NamedTuple):
-    """A lease, from the leader."""
+    """The state of a lease, as the leader reports it to `lease_ttl`.
+
+    Attributes:
+        id: The id of the lease.
+        remaining: Seconds until the lease expires unless it is renewed. It may be 0 for a moment before the lease is
+            removed.
+        ttl: The granted TTL in seconds.
+        keys: The keys attached to the lease, in order. Empty without `keys=True`.
+    """
 
     id: int
     remaining: float
-    """Seconds until it expires unless it is kept alive. It may be 0 for a moment before the lease is removed."""
     ttl: float
-    """Its TTL in seconds."""
     keys: list[bytes]
-    """The keys attached to it, in order, with `keys=True`."""
 
 
-_new: Final = tuple.__new__  # for long lists and transactions: it takes half the time of KeyValue(*items)
+_new: Final = tuple.__new__
+"""Builds a named tuple in half the time of `KeyValue(*items)`, which matters for long lists and transactions."""
 
 
 def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
@@ -195,7 +242,8 @@ def txn_result(answer: Answer) -> TxnResult:
     return _new(TxnResult, (answer[2], responses, answer[1]))
 
 
-# An item of a branch has its operation where an answer has its status, so the same functions read both.
+# The result of an operation in a transaction has the layout of a plain answer, with the operation in place of the
+# status. So the same functions parse both.
 _OPERATION_RESULTS: Final[dict[int, Callable[[Answer], OperationResult]]] = {
     PUT: put_result,
     DELETE_RANGE: delete_result,

@@ -1,13 +1,11 @@
-"""One call of `take`. `blocking/take.py` is generated from this file.
+"""Carries out one call of `take`. `blocking/take.py` is generated from this file.
 
-The keys are gone once the cluster has applied the write, so its answer must survive a broken connection. The session
-keeps it for the retry, with two exceptions. Later answers can push it out: so each take has a session to itself while
-it runs (lanes.py). And an answer with a value of 1 MiB is too large to be kept at all, although TAKE takes the first
-key whatever its size.
-
-So a take reads first. It takes a large value by a transaction, whose answer holds no values. Otherwise it sends TAKE,
-guarded by the last small key that it has read: as long as that key exists, other clients cannot have made an unread key
-the first one. etcd and members before version 0.3 have no TAKE, and get the transaction for all keys.
+The keys are gone once the write is applied, so its answer must survive a broken connection. The session keeps the
+answer for a retry, with two exceptions. Later answers can evict it, which is why a take has a session to itself
+(lanes.py). And an answer with a value of 1 MiB is too large to keep, yet TAKE takes the first key whatever its size.
+So a take reads first. It takes a large value with a transaction, whose answer has no values. Otherwise it sends TAKE,
+guarded by the last small key that it has read: while that key exists, other clients cannot have made an unread key the
+first. etcd and members before version 0.3 have no TAKE, so there the transaction takes all keys.
 """
 
 from itertools import takewhile
@@ -24,15 +22,19 @@ from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, FencingTokenStale, Unsupported
 from raftkv.wire.commands import TAKE, Answer, Command
 
-TXN_KEYS_MAX: Final = 32  # with three of a transaction's 128 operations for each
+TXN_KEYS_MAX: Final = 32
+"""The maximum number of keys that one transaction takes. A moved key needs three of its 128 operations."""
 READ_KEYS_MAX: Final = 10_000
 
 
 class AsyncTake:
-    """The requests of one call."""
+    """The reads and writes of one call of `take`."""
 
     bytes_max = 256 * 1024
-    """Of the keys and values of one take, unless the first is larger: a quarter of what a session keeps by default."""
+    """The maximum size of the keys and values of one take, unless the first key alone is larger.
+
+    It is a quarter of what a session keeps by default.
+    """
 
     def __init__(
         self, read: AsyncSubmit, lane: AsyncLane, command: Command, write_kind: int, timeout_s: float, ends_at: float
@@ -49,18 +51,22 @@ class AsyncTake:
         self._ends_at = ends_at
 
     async def run(self, *, reads_first: bool) -> list[KeyValue]:
-        """The keys that it has taken. Without `reads_first`, a lost answer with a large value raises AnswerDropped."""
+        """Take the keys and return them.
+
+        Without `reads_first`, TAKE is sent directly, and a lost answer with a large value raises AnswerDropped.
+        """
         try:
             return await (self._take_checked() if reads_first else self._send_take([]))
         except Unsupported as error:
             if error.may_have_happened:
                 raise  # an earlier attempt may have taken keys, and a second take would hide that
+        # The cluster has no TAKE: read keys and take them with a transaction, until no other client interferes.
         while (taken := await self._take_by_txn((await self._read(min(self._limit, TXN_KEYS_MAX))).kvs)) is None:
             self._check_deadline()
         return taken
 
     async def _take_checked(self) -> list[KeyValue]:
-        """Raises Unsupported."""
+        """Read the first keys, and take them in the way that suits their size. Raises Unsupported without TAKE."""
         lane = self._lane
         while True:
             page = await self._read(lane.keys_read)
@@ -73,15 +79,17 @@ class AsyncTake:
 
     async def _take_small(self, small: Sequence[KeyValue], page: RangeResult) -> list[KeyValue] | None:
         """Send TAKE, given the small keys at the start of the page. None if other clients have taken all of them."""
+        # If the read has seen every key and all are small, no guard is needed.
         if len(small) == len(page.kvs) and not page.more:
             return await self._send_take([])
         guard: list[bytes | Revision] = [small[-1].key, small[-1].create_revision]
         try:
             return await self._send_take([guard])
         except FencingTokenStale as error:
+            # Only a failure of the guard added here means a retry. A failed guard of the caller is an error.
             if guard in self._guards or guard != [error.details.get("key"), error.details.get("create_revision")]:
                 raise
-        # Read past what the others take between this client's read and its write.
+        # Read more keys next time, so that the guard key outlasts what other clients take between read and write.
         self._lane.keys_read = min(max(4 * self._lane.keys_read, 2 * self._limit), READ_KEYS_MAX)
         return None
 
@@ -92,7 +100,8 @@ class AsyncTake:
         return [KeyValue(*items) for items in answer[2]]
 
     async def _take_by_txn(self, found: Sequence[KeyValue]) -> list[KeyValue] | None:
-        """Take the first of these keys. None if one has changed since it was read."""
+        """Take as many of these keys as fit in `bytes_max`, at least one. None if one has changed since it was read."""
+        # With guards, even an empty transaction is sent, so that a stale fencing token is reported.
         if not found and not self._guards:
             return []
         pairs, size = list[KeyValue](), 0
@@ -127,14 +136,15 @@ class AsyncTake:
         return range_result(await self._submit_read(command, READ, self._left_s))
 
     async def _write(self, command: Command) -> Answer:
-        # A write that begins late still gets some time: if it ran out, nobody would know whether keys were taken.
+        # A late write still gets a quarter of the timeout: if it timed out, it would be unknown whether keys were
+        # taken.
         return await self._lane.submit(command, self._write_kind, max(self._left_s, self._timeout_s / 4))
 
     @property
     def _left_s(self) -> float:
         left_s = self._ends_at - monotonic()
-        # Only a request with the whole default timeout waits for a cluster that is just starting
-        # (Options.awaits_start).
+        # Return the exact timeout while almost all of it is left, because only a request with the default timeout is
+        # extended for a cluster that is starting (Options.awaits_start).
         return self._timeout_s if left_s > 0.99 * self._timeout_s else max(left_s, 0.001)
 
     def _check_deadline(self) -> None:

@@ -1,6 +1,6 @@
-"""The client for threads: its constructor and `start`. Its other methods are generated from those for asyncio.
+"""The blocking client: its constructor, `start` and `close`. Its other methods are generated from the asyncio client.
 
-Nothing here imports asyncio or anything else that the command line would wait for.
+This module must not import asyncio, or anything else that would delay the start of the command line.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, Coroutine, Sequence, TypeVar
@@ -32,16 +32,42 @@ T = TypeVar("T")
 
 
 class Client(BaseClient):
-    """A client for threads: `with raftkv.Client("a:2379,b:2379") as kv:`. It connects with its first call.
+    """A blocking, thread-safe client: `with raftkv.Client("a:2379,b:2379") as kv:`.
 
-    `cluster_name` pins the cluster: another one is refused with ClusterMismatch. `timeout` (seconds) is the deadline of
-    a call, `attempt_timeout` the limit for one member within it (default: a third of `timeout`, at most 1 s). With
-    `session=False` an uncertain write raises OutcomeUnknown instead of being repeated. Each connection logs in as
-    `user`, if one is given. It uses TLS with `tls`, or with endpoints that begin with https://. `connection_lifetime`
-    and `idle_check_after` are seconds, too. `connections_max` is per member: each call holds a connection while it
-    runs. `lease_process`: a second process renews leases while a call keeps the GIL or blocks gevent, and revokes them
-    when this one is killed (default: RAFTKV_LEASE_PROCESS, else False; Linux only). Raises ConfigError, and
-    MissingExtra for etcd:// without gRPC.
+    The client connects at its first call, and fails over to another member by itself. Make one client for the whole
+    program and share it; it also works in forked children. Close it with `with` or `close`.
+
+    Args:
+        endpoints: The client addresses of one or more members, as "host1:2379,host2:2379" or as a sequence. The scheme
+            https:// selects TLS, and etcd:// or etcds:// an etcd cluster. The default is RAFTKV_ENDPOINTS, or else
+            127.0.0.1:2379. Only with this default are the cluster name, the login and the TLS settings that you leave
+            out read from the RAFTKV_ variables of the command line.
+        cluster_name: Refuse a cluster of any other name, with ClusterMismatch. None accepts any name.
+        timeout: The deadline in seconds of each call that has no `timeout` of its own. If you set neither, it is 5
+            seconds, and up to 30 for a cluster that is just starting.
+        attempt_timeout: Seconds to wait for a silent member before asking another. None means a third of `timeout`, at
+            most 1 second.
+        session: Whether a write whose answer was lost is retried, and applied exactly once. If False, such a write
+            raises OutcomeUnknown.
+        connection_lifetime: Seconds after which a connection is replaced, give or take 10 %.
+        idle_check_after: A connection that was idle for this many seconds must answer a ping before it is reused.
+        client_name: The name by which the client introduces itself to members.
+        user: The user as whom each connection logs in. None means no login with a password.
+        password: The password of `user`.
+        tls: The TLS settings. With None, TLS is used only if the scheme of the endpoints asks for it.
+        connections_max: The maximum number of connections per member. Each call holds a connection while it runs, and
+            further threads wait.
+        lease_process: Start a second process that renews leases while a call holds the GIL or blocks gevent, and
+            revokes them when the program is killed. It needs Linux. None means RAFTKV_LEASE_PROCESS, or else False.
+
+    Raises:
+        ConfigError: An argument or an environment variable is invalid.
+        MissingExtra: The endpoints are those of etcd, and gRPC is not installed.
+
+    Examples:
+        >>> with raftkv.Client() as kv:
+        ...     kv.increment("steps")
+        1
     """
 
     def __init__(
@@ -75,41 +101,59 @@ class Client(BaseClient):
         if connections_max < 1:
             raise ConfigError(f"connections_max is at least 1, not {connections_max!r}")
         self._open_engine(factory, options._replace(connections_max=connections_max))
-        # Both are by the number of forks. A thread of the parent may have held its lock, and its Background stays here
-        # so that nothing closes its event loop.
+        # Both dicts are keyed by fork generation. A forked child needs its own lock, because a thread of the parent
+        # may have held the old one. The parent's Background stays referenced, so that nothing closes its event loop.
         self._background_locks: dict[int, SignalSafeLock] = {}
         self._backgrounds: dict[int, Background] = {}
 
     def start(self, call: "Callable[[AsyncClient], Coroutine[Any, Any, T]]") -> "Future[T]":
-        """Send now and wait later: `saved = kv.start(lambda kv: kv.put("k", "v"))`, then `saved.result()`.
+        """Start a call now, and collect its result later.
 
-        `call` gets an asyncio client, which runs in a thread of its own, and returns a coroutine. Calls may finish in
-        any order. `saved.cancel()` ends a call that waits, and `close` cancels those that still run.
+        The call runs on an asyncio client in a background thread, so one thread can have many calls in flight. They
+        may finish in any order. `close` cancels the calls that are still running.
+
+        Args:
+            call: A function that gets the asyncio client and returns a coroutine. It must use the client that it gets,
+                not this one.
+
+        Returns:
+            A future, whose `result()` returns or raises what the call does. Its `cancel()` ends a call that is waiting.
+
+        Raises:
+            ClientClosed: The client was closed.
+
+        Examples:
+            >>> counting = kv.start(lambda kv: kv.increment("steps"))
+            >>> counting.result()
+            1
         """
         from raftkv.client.background import Background
 
         with self._background_lock():
             self._kv_engine.bind()  # raises ClientClosed
             if fork.generation not in self._backgrounds:
-                self._backgrounds.setdefault(fork.generation, Background(self))  # the lock lets other greenlets in
+                # The lock does not exclude other greenlets of this thread, hence `setdefault`.
+                self._backgrounds.setdefault(fork.generation, Background(self))
         return self._backgrounds[fork.generation].start(call)
 
     def close(self) -> None:
-        """Release what is still held, and close all connections. Calls of other threads end with ClientClosed.
+        """Release what the client still holds, such as locks and leases, and close all connections.
 
-        First it stops the calls of `work` on its jobs, and waits for their handlers. In a handler it returns at once,
-        and `work` closes the client at its end.
+        Calls of other threads end with ClientClosed. If `work` is running on this client's jobs, `close` first stops
+        it and waits for its handlers. Called from such a handler, `close` returns at once, and `work` closes the
+        client when it ends.
         """
         super().close()
         if not self._is_closed:
             return
-        with self._background_lock():  # another thread may have found the client open just before
+        # Take the lock, because `start` in another thread may just have found the client open.
+        with self._background_lock():
             background = self._backgrounds.get(fork.generation)
         if background is not None:
             background.close()
 
     def _overridden(self) -> dict[str, Callable[..., Any]]:
-        """The public methods that a subclass has replaced, but for `close`, which concerns this object alone."""
+        """The public methods that a subclass overrides, except `close`, which concerns only this object."""
         names = [name for name in dir(Client) if not name.startswith("_") and name != "close"]
         replaced = [name for name in names if getattr(type(self), name) is not getattr(Client, name)]
         return {name: getattr(self, name) for name in replaced if callable(getattr(Client, name))}

@@ -1,6 +1,6 @@
-"""TLS of the clients: the `tls` argument of `connect` and `Client`, and the SSL context made from it.
+"""TLS for the clients: the `tls` argument of `connect` and `Client`, and the SSL context that is made from it.
 
-`ssl` is imported with the first TLS connection, because that import takes as long as a whole `raftkv get`.
+`ssl` is not imported until the first TLS connection, because that import takes as long as a whole `raftkv get`.
 """
 
 import os
@@ -13,16 +13,21 @@ if TYPE_CHECKING:
     import socket
     import ssl
 
-PROTOCOL = "raftkv"  # in ALPN
+PROTOCOL = "raftkv"  # the name of the native protocol in ALPN
 
 
 class Tls(NamedTuple):
-    """How to verify members, and the client's certificate; all files are PEM. By default the system's CAs are trusted,
-    for the host of the endpoint.
+    """The TLS settings of a client: how it verifies members, and its own certificate.
 
-    `ca_file`: the CA to trust instead. `cert_file` and `key_file`: the client's certificate, for members that require
-    one. `server_name`: the name that must be in a member's certificate, instead of the host of its address.
-    `verify=False` accepts any certificate: for testing only.
+    All files are in PEM format. When a file changes, new connections to a raftkv cluster use the new contents, so
+    certificates can be renewed without a restart.
+
+    Args:
+        ca_file: The path of the CA certificates to trust. None trusts the CAs of the system.
+        cert_file: The path of the client's certificate, for members that require one. None presents no certificate.
+        key_file: The path of the private key for `cert_file`. Give both or neither.
+        server_name: The name that a member's certificate must have. None expects the host of the member's address.
+        verify: Whether to verify the certificates of members. False accepts any certificate, and is for tests only.
     """
 
     ca_file: str | None = None
@@ -33,7 +38,7 @@ class Tls(NamedTuple):
 
 
 def check_files(tls: Tls) -> None:
-    """Raises ConfigError."""
+    """Raise ConfigError if a file cannot be read, or if only one of certificate and key is given."""
     if (tls.cert_file is None) != (tls.key_file is None):
         raise ConfigError("cert_file and key_file must be used together")
     for path in (tls.ca_file, tls.cert_file, tls.key_file):
@@ -42,10 +47,10 @@ def check_files(tls: Tls) -> None:
 
 
 class TlsConnector:
-    """Makes connections with one Tls. The context is made with the first connection, and again when a file has changed.
+    """Encrypts connections with the settings of one Tls.
 
-    A client may run for longer than its certificate is valid. If a changed file cannot be used, new connections keep
-    the old context.
+    The SSL context is made for the first connection, and again when a file has changed, because a client may run for
+    longer than its certificate is valid. If a changed file cannot be used, new connections keep the old context.
     """
 
     def __init__(self, tls: Tls) -> None:
@@ -56,7 +61,7 @@ class TlsConnector:
         self._stamps: list[tuple[int, int, int] | None] = []
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For the lease process. A context cannot be pickled."""
+        """Pickle only the settings, for the lease process. An SSL context cannot be pickled."""
         return TlsConnector, (self._tls,)
 
     def common_name(self) -> str:
@@ -89,16 +94,15 @@ class TlsConnector:
             self._common_name = None
             try:
                 self._context, self._stamps = make_context(self._tls), stamps
-            except (
-                ConfigError
-            ):  # the next connection tries again: the new files may not be complete, or not readable yet
+            except ConfigError:
+                # The new files may be incomplete or not readable yet. The next connection tries again.
                 if self._context is None:
                     raise
         return self._context
 
 
 def make_context(tls: Tls) -> "ssl.SSLContext":
-    """Raises ConfigError that names the file which cannot be used."""
+    """Build the SSL context. Raises ConfigError, which names the file that cannot be used."""
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -109,9 +113,8 @@ def make_context(tls: Tls) -> "ssl.SSLContext":
         context.verify_mode = ssl.CERT_NONE
     try:
         if tls.ca_file is not None:
-            context.verify_flags |= (
-                ssl.VERIFY_X509_PARTIAL_CHAIN
-            )  # an intermediate CA can be trusted, as in etcd and curl
+            # Allow trusting an intermediate CA, as etcd and curl do.
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             context.load_verify_locations(tls.ca_file)
         else:
             context.load_default_certs()
@@ -119,15 +122,15 @@ def make_context(tls: Tls) -> "ssl.SSLContext":
         raise ConfigError(f"CA file {tls.ca_file}: {_words(error)}") from None
     if tls.cert_file is not None:
         try:
-            context.load_cert_chain(
-                tls.cert_file, tls.key_file, password=""
-            )  # without it, OpenSSL would ask on the terminal
+            # Without `password`, OpenSSL would prompt on the terminal for an encrypted key.
+            context.load_cert_chain(tls.cert_file, tls.key_file, password="")
         except OSError as error:
             raise ConfigError(f"certificate {tls.cert_file} with key {tls.key_file}: {_words(error)}") from None
     return context
 
 
 def _stamp(path: str) -> tuple[int, int, int] | None:
+    """A value that changes when the file is modified or replaced. None if the file cannot be accessed."""
     try:
         found = os.stat(path)
     except OSError:
@@ -140,8 +143,9 @@ def _words(error: OSError) -> str:
 
 
 def connector(tls: Tls | None, endpoints: "str | Sequence[str]") -> TlsConnector | None:
-    """The connector for these endpoints, or None without TLS. TLS is used with `tls` or with https://. Raises
-    ConfigError when the two contradict each other.
+    """The connector for these endpoints, or None if neither `tls` nor https:// asks for TLS.
+
+    Raises ConfigError if the schemes of the endpoints contradict each other or `tls`.
     """
     parts = split_endpoints(endpoints)
     schemes = {part.strip().partition("://")[0].lower() for part in parts if "://" in part}

@@ -1,7 +1,8 @@
-"""The verbs of the asyncio client, and its guarded writes. An engine (engine.py) carries their commands.
+"""The verbs of the asyncio client (its methods such as `put`, `get` and `watch`), and its guarded writes.
 
-Each verb builds a command (requests.py), awaits one answer, and gives it a name (results.py). Imports are few, and what
-most programs do not use is imported by its verb: the command line waits for all of them.
+Each verb builds a command (requests.py), sends it through an engine (engine.py), and turns the answer into a result
+(results.py). Modules that most programs do not need are imported inside their verb, because every import at the top
+delays the start of the command line.
 
 docs/client.md is the page for users. `blocking/verbs.py` is generated from this file.
 """
@@ -106,18 +107,47 @@ Default = TypeVar("Default")
 
 
 class AsyncWrites:
-    """The verbs that change keys: those of the asyncio client that can be guarded."""
+    """The verbs that change keys. A client and its guarded writes both have them."""
 
     _options: Options
     _submit: "AsyncSubmit"
-    """Sends a command, of a kind of retry.py, within a timeout in seconds (None: the client's)."""
+    """Sends a command, given its kind (see retry.py) and a timeout in seconds. None uses the client's timeout."""
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
 
     async def put(
         self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
     ) -> PutResult:
-        """Write a key."""
+        """Set a key to a value, and create the key if it does not exist.
+
+        When the call returns, a majority of the members has the write on disk. If the connection or the leader fails,
+        the client retries until the deadline, and the write is applied at most once. After an error,
+        `may_have_happened` tells whether the write can have been applied.
+
+        Args:
+            key: The key. Text is sent as UTF-8.
+            value: The value, by default at most 1 MiB. Text is sent as UTF-8.
+            lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that
+                it had.
+            prev_kv: Also return the key as it was before the write.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The revision of the write, and the previous key if `prev_kv` is set.
+
+        Raises:
+            InvalidRequest: The key is empty, or the key or the value is too large.
+            LeaseNotFound: The lease does not exist, or has expired.
+            NoSpace: A disk is full, or a quota is reached.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> await kv.put("job/1", "queued")
+            PutResult(...)
+            >>> result = await kv.put("job/1", "running", prev_kv=True)
+            >>> result.prev_kv.value
+            b'queued'
+        """
         command = [
             PUT,
             0,
@@ -127,19 +157,48 @@ class AsyncWrites:
             PREV_KV if prev_kv else 0,
         ]
         answer = await self._submit(command, self._write_kind, timeout)
-        # As PutResult(...), without a call in Python.
+        # This equals PutResult(...), but saves the Python-level call of its constructor.
         return tuple.__new__(PutResult, (answer[1], key_value_or_none(answer[2]) if answer[2] else None))
 
     async def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
-        """Delete a key. Returns how many were deleted: 1 or 0."""
+        """Delete a key.
+
+        Args:
+            key: The key.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The number of deleted keys, which is 1, or 0 if the key did not exist.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> result = await kv.put("job/1", "done")
+            >>> await kv.delete("job/1")
+            1
+            >>> await kv.delete("job/1")
+            0
+        """
         return delete_result(await self._write(requests.delete(key), timeout)).deleted
 
     async def delete_prefix(self, prefix: Bytes, *, batch_keys: int = 0, timeout: float | None = None) -> int:
-        """Delete all keys with a prefix, at one revision.
+        """Delete all keys with a prefix, atomically unless `batch_keys` is set.
 
-        Returns how many were deleted. `batch_keys`: see `delete_range`.
+        The writes of all clients wait for an atomic delete, which takes seconds for a million keys.
 
-        Raises InvalidRequest for an empty prefix.
+        Args:
+            prefix: The prefix, which must not be empty.
+            batch_keys: Delete at most this many keys at a time, as `delete_range` describes. 0 deletes all keys at one
+                revision.
+            timeout: The deadline in seconds of the call, or of each batch. None uses the client's timeout.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            InvalidRequest: The prefix is empty, or `batch_keys` is negative.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         requests.check_prefix(prefix)
         key, range_end = requests.bounds(None, None, prefix)
@@ -154,11 +213,25 @@ class AsyncWrites:
         batch_keys: int = 0,
         timeout: float | None = None,
     ) -> DeleteResult:
-        """Delete [key, range_end) at one revision; with `prev_kv` the result holds the deleted keys and values.
+        """Delete the keys from `key` up to `range_end`, atomically unless `batch_keys` is set.
 
-        The writes of all clients wait for it, which takes seconds for a million keys. With `batch_keys`, more keys than
-        that are deleted in batches, each at a revision of its own, and others are served in between. `timeout` is per
-        batch then, and an error leaves the rest.
+        The writes of all clients wait for an atomic delete, which takes seconds for a million keys.
+
+        Args:
+            key: The first key of the range.
+            range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+            prev_kv: Also return the deleted keys with their values.
+            batch_keys: Delete at most this many keys at a time. Each batch has its own revision, and other clients are
+                served in between. After an error, the earlier batches stay deleted. 0 deletes all keys at one
+                revision.
+            timeout: The deadline in seconds of the call, or of each batch. None uses the client's timeout.
+
+        Returns:
+            The revision of the last batch, the number of deleted keys, and those keys if `prev_kv` is set.
+
+        Raises:
+            InvalidRequest: `batch_keys` is negative.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         if batch_keys < 0:
             raise InvalidRequest("batch_keys must not be negative")
@@ -167,6 +240,7 @@ class AsyncWrites:
         while True:
             batch_end = end
             if more:
+                # A delete has no limit of its own, so read the keys first to find where this batch ends.
                 command = requests.range_(start, end, limit=batch_keys, keys_only=True, counted=False)
                 page = range_result(await self._read(command, False, timeout))
                 more = page.more
@@ -181,14 +255,36 @@ class AsyncWrites:
     async def take(
         self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
     ) -> list[KeyValue]:
-        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them.
+        """Delete or move the first keys with a prefix, and return them. No other client gets the same keys.
 
-        No other client gets the same ones.
+        A call returns fewer than `limit` keys if their values are large, so only an empty list means that no key is
+        left. A client's takes of one prefix run one after the other.
 
-        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place
-        of keys of the same name. Large values are returned in smaller numbers, so only an empty list means that no key
-        is left. The takes of one prefix by one client run one after the other. Raises InvalidRequest. After an error
-        without `may_have_happened`, nothing was taken.
+        After an error without `may_have_happened`, nothing was taken. After any other error, or if the program fails,
+        keys can have been taken but not returned: use `move_to` for keys that must not get lost.
+
+        Args:
+            prefix: The prefix, which must not be empty. Keys are taken in ascending order.
+            limit: The maximum number of keys, from 1 to 1,000.
+            move_to: Give the keys this prefix instead of `prefix`. A moved key has no lease, and replaces any key of
+                the same name. None deletes the keys.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The keys as they were before the deletion, or as they are after the move.
+
+        Raises:
+            InvalidRequest: The prefix is empty, `limit` is out of range, or one of the two prefixes begins with the
+                other.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> result = await kv.put("inbox/1", "resize cat.png")
+            >>> taken = await kv.take("inbox/", 10, move_to="doing/")
+            >>> [(pair.key, pair.text) for pair in taken]
+            [(b'doing/1', 'resize cat.png')]
+            >>> await kv.take("inbox/")
+            []
         """
         return await self._take(requests.take(self._guards, prefix, limit, move_to), timeout, reads_first=True)
 
@@ -209,7 +305,23 @@ class AsyncWrites:
     # Conditional writes.
 
     def txn(self) -> "Txn[Awaitable[TxnResult]]":
-        """A transaction: `await kv.txn().if_(Value("k") == b"x").then(Put("k", "y")).else_(Get("k")).commit()`."""
+        """Begin a transaction: comparisons, operations for when all of them hold, and operations for when they do not.
+
+        The cluster evaluates the comparisons and runs one of the two branches atomically, at one revision.
+
+        Returns:
+            An empty transaction. Fill it with `if_`, `then` and `else_`. Nothing is sent until `commit`.
+
+        Examples:
+            >>> from raftkv import Get, Put, missing
+            >>> claim = kv.txn().if_(missing("owner")).then(Put("owner", "worker-7")).else_(Get("owner"))
+            >>> first = await claim.commit()
+            >>> first.succeeded
+            True
+            >>> second = await claim.commit()
+            >>> second.succeeded, second.responses[0].kvs[0].text
+            (False, 'worker-7')
+        """
         from raftkv.client.sansio.txn import Txn
 
         return Txn(self._commit)
@@ -217,43 +329,133 @@ class AsyncWrites:
     async def compare_and_set(
         self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
     ) -> bool:
-        """Write the key if its value is `expected` (None: if it does not exist). Returns whether it was written."""
+        """Write a key only if it has the expected value, in one atomic step.
+
+        Like a `put` without a lease, the write detaches the key from its lease.
+
+        Args:
+            key: The key.
+            expected: The value that the key must have. None means that the key must not exist.
+            value: The new value.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            Whether the key was written.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> await kv.compare_and_set("job/1", None, "queued")
+            True
+            >>> await kv.compare_and_set("job/1", "queued", "running")
+            True
+            >>> await kv.compare_and_set("job/1", "queued", "running")
+            False
+        """
         return bool((await self._write(requests.compare_and_set(key, expected, value), timeout))[2])
 
     async def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
-        """Write the key if it does not exist. Returns whether it was written."""
+        """Create a key only if it does not exist, in one atomic step.
+
+        Args:
+            key: The key.
+            value: The value.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            Whether the key was written.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await self.compare_and_set(key, None, value, timeout=timeout)
 
     async def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """Add to a decimal number; a missing key counts as 0. Returns the new number. Raises NotANumber.
+        """Add to the integer that a key holds as decimal text, atomically. A missing key counts as 0.
 
-        `lease` is attached to the key if this call creates it; an existing key keeps its lease.
+        Args:
+            key: The key.
+            delta: The number to add, which may be negative.
+            lease: A lease or its id, which is attached to the key if this call creates it. An existing key keeps its
+                own lease. 0 means no lease.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The new number.
+
+        Raises:
+            NotANumber: The value is not a decimal integer, or the value or the sum does not fit in 64 bits.
+            LeaseNotFound: The key cannot be created, because the lease does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> await kv.increment("steps")
+            1
+            >>> await kv.increment("steps", 10)
+            11
+            >>> await kv.get("steps")
+            b'11'
         """
         return int((await self._write(requests.increment(key, delta, lease), timeout))[2])
 
     async def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """Append to a value; a missing key counts as empty.
+        """Append to the value of a key, atomically. A missing key counts as empty.
 
-        Returns the new length in bytes. `lease` as for `increment`.
+        Args:
+            key: The key.
+            value: The bytes or text to append.
+            lease: A lease or its id, which is attached to the key if this call creates it. An existing key keeps its
+                own lease. 0 means no lease.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The new length of the value in bytes.
+
+        Raises:
+            ValueTooLarge: The value would exceed the limit of the cluster.
+            LeaseNotFound: The key cannot be created, because the lease does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return int((await self._write(requests.append(key, value, lease), timeout))[2])
 
     def guarded(self, key: Bytes, create_revision: Revision) -> "AsyncGuarded":
-        """These writes, each done only if `key` still exists with this create_revision.
+        """Make writes conditional on a key that must still exist with the same create revision.
 
-        The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the
-        loss. A refused write raises FencingTokenStale and has changed nothing. With several guards, all have to hold.
+        The key and its create revision are a fencing token: a client that has lost a lock can no longer write, however
+        late it notices the loss. A refused write raises FencingTokenStale and has changed nothing. Call `guarded` on
+        the result to add another guard; all guards must then hold.
+
+        Args:
+            key: The key that must exist, such as the key of a lock.
+            create_revision: The revision at which that key must have been created.
+
+        Returns:
+            An object with the write methods of the client, each of which checks the guard.
+
+        Examples:
+            >>> created = await kv.put("owner", "worker-7")
+            >>> mine = kv.guarded("owner", created.revision)
+            >>> await mine.increment("steps")
+            1
+            >>> await kv.delete("owner")
+            1
+            >>> try:
+            ...     await mine.increment("steps")
+            ... except raftkv.FencingTokenStale:
+            ...     print("no longer the owner")
+            no longer the owner
         """
         return AsyncGuarded(self, (as_bytes(key), create_revision))
 
     @property
     def _timeout_s(self) -> float:
-        """The deadline of calls without a `timeout`."""
+        """The timeout in seconds of calls that have no `timeout` argument."""
         return self._options.timeout_s
 
     @property
     def _user_name(self) -> str:
-        """The user of the login, or else of the certificate; "" without both."""
+        """The user that the client logs in as, or else the user in its certificate. Empty if there is neither."""
         options = self._options
         return options.user or ("" if options.tls is None else options.tls.common_name())
 
@@ -264,7 +466,8 @@ class AsyncWrites:
         return self._submit(command, STALE_READ if stale else READ, timeout)
 
     async def _commit(self, command: Command, timeout: float | None) -> TxnResult:
-        # Only a write can be guarded. Most transactions need no closer look.
+        # A transaction without writes is sent as a read, which needs no log entry, unless it has guards: only a write
+        # can be guarded. Most transactions write in their `then` branch, so check that before `as_read` searches all.
         if not self._guards and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
             command = as_read(command)
         kind = READ if command[0] == READ_TXN else self._write_kind
@@ -275,10 +478,13 @@ class AsyncWrites:
 
 
 class AsyncGuarded(AsyncWrites):
-    """The guarded writes of an asyncio client. `guarded` adds a guard. Reads need no guard: use the client for them.
+    """The write methods of a client, protected by fencing tokens. `kv.guarded` and the `guard` of a lock return it.
 
-    A write is done only if every guard key still exists with the create_revision given for it. The cluster checks the
-    guards in the same command as the write, so there is no moment between the check and the write.
+    A write is applied only if every guard key still exists with the create revision given for it. Otherwise the write
+    raises FencingTokenStale and changes nothing. The cluster checks the guards and applies the write in one atomic
+    step.
+
+    `guarded` adds another guard. Reads need no guard, so use the client for them.
     """
 
     def __init__(self, writes: AsyncWrites, guard: tuple[bytes, Revision]) -> None:
@@ -304,7 +510,7 @@ class AsyncGuarded(AsyncWrites):
 
 
 class AsyncVerbs(AsyncWrites):
-    """Every verb of the asyncio client, on an engine."""
+    """All verbs of the asyncio client. An engine carries their commands to the cluster."""
 
     def _use_engine(self, engine: "AsyncEngine[AsyncWatch]") -> None:
         """Send everything through this engine from now on. All state that depends on the engine is set here."""
@@ -313,19 +519,20 @@ class AsyncVerbs(AsyncWrites):
         self._submit = self._first_submit
         self._write_kind = WRITE if engine.options.session else WRITE_WITHOUT_SESSION
         self._idle_leases: dict[tuple[int, float, str], list[Renewal]] = {}
-        """By the number of forks, the TTL and the lock: see kept_lease.py."""
+        """Leases that released locks have left for reuse (kept_lease.py), by fork generation, TTL and lock name."""
         self._lanes: dict[int, AsyncLanes] = {}
-        """By the number of forks, because a thread of the parent may have held one."""
+        """The lanes for `take`, by fork generation: a thread of the parent may have held a lane's lock at the fork."""
 
     def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
-        """Replaces itself by the engine's function, so that later calls take no detour."""
+        """Send the first command, and replace `_submit` with the engine's function, which later calls use directly."""
         self._submit = self._kv_engine.bind()
         return self._submit(command, kind, timeout_s)
 
     def _lane(self, prefix: bytes) -> "AsyncLane":
         from raftkv.client.lanes import AsyncLanes
 
-        self._kv_engine.bind()  # a take that cannot be sent must not wait for its lane first
+        # If the client is closed or in the wrong event loop, raise now instead of after waiting for the lane.
+        self._kv_engine.bind()
         return self._lanes.setdefault(fork.generation, AsyncLanes(self._kv_engine.new_session)).of(prefix)
 
     @property
@@ -335,16 +542,17 @@ class AsyncVerbs(AsyncWrites):
 
     @property
     def _finds_changes_quickly(self) -> bool:
-        """Whether a range with `min_mod` costs only what has changed. etcd and older members read all of its keys."""
+        """Whether a range with `min_mod` reads only the changed keys. etcd and older members read the whole range."""
         return self._kv_engine.cluster_view.are_members_since((0, 3, 2))
 
     def _check_loop(self) -> None:
-        """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
+        """Raise InvalidRequest if the client is used outside the event loop that it belongs to."""
         self._kv_engine.check_loop()
 
     def _idle_lease_ids(self) -> list[int]:
         """The idle leases of this process, for `close` to revoke."""
-        by_kind = [*self._idle_leases.items()]  # other threads may change it
+        # Copy the items, because other threads may change the dict.
+        by_kind = [*self._idle_leases.items()]
         return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation for each in idle]
 
     # Reads.
@@ -360,7 +568,30 @@ class AsyncVerbs(AsyncWrites):
     ) -> bytes | Default: ...
 
     async def get(self, key: Bytes, default: Any = None, *, stale: bool = False, timeout: float | None = None) -> Any:
-        """The value of a key, or `default` when the key does not exist. Linearizable unless `stale`."""
+        """Read the value of a key.
+
+        Unless `stale` is set, the read is linearizable: it sees every write that any client had completed before the
+        read began. The value is bytes, which never equal a str; `get_text` returns text.
+
+        Args:
+            key: The key.
+            default: What to return if the key does not exist.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> result = await kv.put("job/1", "queued")
+            >>> await kv.get("job/1")
+            b'queued'
+            >>> await kv.get("job/2", b"unknown")
+            b'unknown'
+        """
         command = [GET, SERIALIZABLE if stale else 0, key if type(key) is bytes else as_bytes(key)]
         answer = await self._submit(command, STALE_READ if stale else READ, timeout)
         items = answer[2]
@@ -381,12 +612,38 @@ class AsyncVerbs(AsyncWrites):
     async def get_text(
         self, key: Bytes, default: Any = None, *, stale: bool = False, timeout: float | None = None
     ) -> Any:
-        """As `get`, with the value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        """Read the value of a key as text, with the guarantees of `get`.
+
+        Args:
+            key: The key.
+            default: What to return if the key does not exist.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The value, decoded as UTF-8, or `default`.
+
+        Raises:
+            UnicodeDecodeError: The value is not UTF-8.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         value = await self.get(key, stale=stale, timeout=timeout)
         return default if value is None else value.decode()
 
     async def get_kv(self, key: Bytes, *, stale: bool = False, timeout: float | None = None) -> KeyValue | None:
-        """A key with its revisions, version and lease; None when it does not exist."""
+        """Read a key with its value, revisions, version and lease, with the guarantees of `get`.
+
+        Args:
+            key: The key.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The key, or None if it does not exist.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         answer = await self._read(requests.get(key, stale), stale, timeout)
         return key_value_or_none(answer[2])
 
@@ -406,12 +663,41 @@ class AsyncVerbs(AsyncWrites):
         counted: bool = True,
         timeout: float | None = None,
     ) -> RangeResult:
-        """The keys of [key, range_end) or with `prefix`, at one revision (default: the current one), at most `limit`
-        (0: all).
+        """Read a key, a range of keys, or the keys with a prefix, all at one revision.
 
-        `counted=False`: keys behind `limit` are not counted, so the result's `count` says nothing about them.
-        Raises Compacted when `revision` is compacted, FutureRevision when it is not reached yet, InvalidRequest for bad
-        arguments.
+        The read is linearizable unless `stale` is set. A range that is too large for one answer is read in pages and
+        joined. That works only in ascending order of keys: with any other order, check the result's `more`.
+
+        Args:
+            key: A single key, or the first key of a range.
+            range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+            prefix: Select all keys with this prefix, instead of `key` and `range_end`.
+            limit: The maximum number of keys to return. 0 means no limit.
+            revision: Read the keys as they were at this revision. 0 means the current revision.
+            sort_by: Sort by "key", "version", "create" (revision), "mod" (revision) or "value". None sorts by key.
+            descending: Reverse the order.
+            keys_only: Return the keys with empty values.
+            count_only: Return only the number of keys.
+            counted: Whether to count the keys beyond `limit`. False is faster for a large range, but the result's
+                `count` then says nothing about those keys.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline in seconds of each page. None uses the client's timeout.
+
+        Returns:
+            The keys in `kvs`, together with `more`, `count` and `revision`.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            FutureRevision: The cluster has not reached the revision yet.
+            InvalidRequest: Neither or both of `key` and `prefix` are given, or another argument is invalid.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> for name in ("a", "b", "c"):
+            ...     result = await kv.put(f"job/{name}", "queued")
+            >>> found = await kv.range(prefix="job/", limit=2)
+            >>> [pair.key for pair in found.kvs], found.more, found.count
+            ([b'job/a', b'job/b'], True, 3)
         """
         command = requests.range_(
             key,
@@ -429,15 +715,38 @@ class AsyncVerbs(AsyncWrites):
         return await self._range(command, stale, timeout)
 
     async def get_prefix(self, prefix: Bytes, *, stale: bool = False, timeout: float | None = None) -> list[KeyValue]:
-        """All keys with a prefix, in order, at one revision."""
+        """Read all keys with a prefix, at one revision. Use `scan` if they may not fit in memory.
+
+        Args:
+            prefix: The prefix. An empty prefix selects all keys.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline in seconds of each page of a large result. None uses the client's timeout.
+
+        Returns:
+            The keys with their values, in ascending order of keys.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return (await self._range(requests.range_(prefix=prefix, stale=stale, counted=False), stale, timeout)).kvs
 
     async def scan(
         self, prefix: Bytes = b"", *, page_keys: int = PAGE_KEYS, stale: bool = False, timeout: float | None = None
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over the keys with a prefix, page by page, all at the revision of the first page.
+        """Iterate over the keys with a prefix. They are read page by page, all at the revision of the first page.
 
-        `timeout` is per page. Raises Compacted when the revision is compacted during a long scan: start again.
+        Args:
+            prefix: The prefix. An empty prefix selects all keys.
+            page_keys: The maximum number of keys that one request reads.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline in seconds of each page. None uses the client's timeout.
+
+        Yields:
+            Each key with its value, in ascending order of keys.
+
+        Raises:
+            Compacted: The revision was compacted during a long scan. Start the scan again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         pager = Pager(requests.range_(prefix=prefix, stale=stale, counted=False), page_keys)
         while pager.command is not None:
@@ -445,31 +754,69 @@ class AsyncVerbs(AsyncWrites):
                 yield kv
 
     async def count(self, prefix: Bytes = b"", *, stale: bool = False, timeout: float | None = None) -> int:
-        """The number of keys with a prefix."""
+        """Count the keys with a prefix.
+
+        Args:
+            prefix: The prefix. An empty prefix selects all keys.
+            stale: Let a member answer from its own data, which needs no quorum but may be out of date.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         command = requests.range_(prefix=prefix, count_only=True, stale=stale)
         return (await self._range(command, stale, timeout)).count
 
     async def compact(self, revision: Revision, *, timeout: float | None = None) -> Revision:
-        """Delete the history before `revision`; reads and watches from it on still work. Returns the store's revision.
+        """Delete the history before a revision. The cluster also does this by itself, so few programs need to.
 
-        The cluster also compacts by itself. Raises Compacted when this revision is compacted already, FutureRevision
-        when it is not reached yet.
+        Args:
+            revision: The oldest revision that can still be read and watched afterwards.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The current revision of the store.
+
+        Raises:
+            Compacted: The history has already been compacted up to this revision.
+            FutureRevision: The cluster has not reached this revision yet.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return int((await self._write(requests.compact(revision), timeout))[1])
 
     async def limits(self, *, timeout: float | None = None) -> dict[str, int]:
-        """The limits of the cluster by name, such as `txn_operations_max`. Sizes are bytes, times milliseconds.
+        """Read the limits of the cluster.
 
-        Raises Unsupported on etcd, and if the member is older than version 0.3.2.
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            Each limit by its name, such as `txn_operations_max`. Sizes are in bytes, and times in milliseconds.
+
+        Raises:
+            Unsupported: The cluster is etcd, or the member is older than version 0.3.2.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return dict((await self._limits_request([LIMITS, 0], READ, timeout))[2])
 
     async def limits_set(self, limits: Mapping[str, int], *, timeout: float | None = None) -> None:
-        """Change limits of the running cluster, all or none: `limits_set({"txn_operations_max": 1000})`.
+        """Change limits of the running cluster. Either all of the changes are applied, or none.
 
-        `limits` has the names and units of `limits()`. It needs the role root. Members older than version 0.3.2 cannot
-        open the store afterwards. Raises InvalidRequest for a name or value that is not accepted, Unsupported on etcd
-        and while a member is older, OutcomeUnknown if the answer was lost: then call it again.
+        Members older than version 0.3.2 cannot open the store afterwards.
+
+        Args:
+            limits: The new values, with the names and units of `limits()`, such as `{"txn_operations_max": 1000}`.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            InvalidRequest: A name or a value is not accepted.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            Unsupported: The cluster is etcd, or a member is older than version 0.3.2.
+            OutcomeUnknown: The answer was lost. It is safe to repeat the call.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         # Without a session, because it must also work when `sessions_max` is reached.
         await self._limits_request([LIMITS_SET, 0, dict(limits)], WRITE_WITHOUT_SESSION, timeout)
@@ -498,14 +845,43 @@ class AsyncVerbs(AsyncWrites):
         reconnect_timeout: float | None = None,
         patience: float | None = None,
     ) -> "AsyncWatch":
-        """Every change of a key, of [key, range_end) or of a prefix, in order, each once, from `start_revision` on (0:
-        from now).
+        """Watch a key, a range of keys or a prefix, and receive every change exactly once and in order.
 
-        When its member fails, the watch continues on another one without gap or duplicate. Iterate over it for events,
-        over `batches()` for whole revisions. `timeout` (seconds) limits only its start. After `reconnect_timeout`
-        seconds without a member that serves it, the watch raises the last error (None: no limit). `patience` is the
-        older name of `reconnect_timeout`. Raises WatchCompacted when the next events are compacted: read the keys
-        again, then watch from the revision of that read.
+        Iterate over the watch for single events, or over its `batches()` for all events of a revision together. If its
+        member fails, the watch continues on another member, without a gap or a duplicate.
+
+        The iteration raises WatchCompacted if the next events have been compacted. Then read the keys again, and watch
+        from the revision after that read.
+
+        Args:
+            key: A single key, or the first key of a range.
+            range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+            prefix: Select all keys with this prefix, instead of `key` and `range_end`.
+            start_revision: The first revision to report. 0 reports the changes after the watch has started, which it
+                does when its block is entered or it is first used.
+            prev_kv: Include in each event the key as it was before the change.
+            only: Report only "put" events, or only "delete" events. None reports both.
+            progress: Let `batches()` also yield empty batches, which tell up to which revision all events have arrived.
+            timeout: Seconds that the start of the watch may take; it does not limit the wait for events. None uses the
+                client's timeout.
+            reconnect_timeout: After this many seconds without a member that serves it, the watch raises the last
+                error. None keeps trying forever.
+            patience: The older name of `reconnect_timeout`.
+
+        Returns:
+            The watch, which is a context manager and an iterator of events.
+
+        Raises:
+            InvalidRequest: Neither or both of `key` and `prefix` are given, or another argument is invalid.
+            ClientClosed: The client was closed.
+
+        Examples:
+            >>> async with kv.watch(prefix="job/") as watch:
+            ...     result = await kv.put("job/1", "queued")
+            ...     async for event in watch:
+            ...         print(event.type, event.key, event.text)
+            ...         break
+            put b'job/1' queued
         """
         from raftkv.client.sansio.watch_state import WatchState
 
@@ -534,12 +910,30 @@ class AsyncVerbs(AsyncWrites):
     async def wait(
         self, key: Bytes, *, until: Until = "exists", after: Revision = 0, timeout: float | None = None
     ) -> KeyValue | None:
-        """Wait until a key exists, is deleted, was written after revision `after` ("changed"), or either ("differs").
+        """Wait until a key exists, is deleted or has changed. If the condition already holds, return at once.
 
-        Returns the key at that revision, or None if it is deleted.
+        The client does not poll: it sends one request, which the member answers when the condition holds.
 
-        This is one request: the member answers when the condition holds. Raises DeadlineExceeded when it does not
-        within `timeout`.
+        Args:
+            key: The key.
+            until: The condition. "exists" and "deleted" wait until the key is present or absent. "changed" waits until
+                it exists and was written after revision `after`. "differs" waits until it is either changed or absent.
+            after: The revision that "changed" and "differs" compare with, usually the `mod_revision` that you last saw.
+            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
+
+        Returns:
+            The key at the revision at which the condition holds, or None if it does not exist then.
+
+        Raises:
+            DeadlineExceeded: The condition did not hold within the timeout.
+            InvalidRequest: `until` or `after` is invalid.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> writing = kv.start(lambda kv: kv.put("job/1", "done"))
+            >>> pair = await kv.wait("job/1", timeout=60)
+            >>> pair.text
+            'done'
         """
         return (await self.wait_for([key], until=until, after=after, timeout=timeout)).kvs[0]
 
@@ -552,7 +946,23 @@ class AsyncVerbs(AsyncWrites):
         after: Revision = 0,
         timeout: float | None = None,
     ) -> WaitResult:
-        """As `wait`, for all of several keys at one revision, or (`any`) for the first of them."""
+        """Wait until a condition holds for several keys at the same revision, or for any one of them.
+
+        Args:
+            keys: The keys, at least one.
+            until: The condition: "exists", "deleted", "changed" or "differs", as for `wait`.
+            any: Return as soon as the condition holds for one of the keys, instead of for all.
+            after: The revision that "changed" and "differs" compare with.
+            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
+
+        Returns:
+            The revision at which the condition holds, and all of the keys at that revision.
+
+        Raises:
+            DeadlineExceeded: The condition did not hold within the timeout.
+            InvalidRequest: `keys` is empty or is a single string, or `until` or `after` is invalid.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         command = requests.wait(keys, until, any, after)
         try:
             return wait_result(await self._wait(command, timeout))
@@ -560,11 +970,20 @@ class AsyncVerbs(AsyncWrites):
             raise requests.wait_timeout_error(error, keys, until) from None
 
     async def wait_prefix(self, prefix: Bytes, *, after: Revision = 0, timeout: float | None = None) -> KeyValue:
-        """Wait until there is a key with a prefix that was written after revision `after` (0: any key).
+        """Wait until there is a key with a prefix. If there already is one, return at once.
 
-        Returns that key.
+        Args:
+            prefix: The prefix.
+            after: Consider only keys that were written after this revision. 0 considers all keys.
+            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
 
-        Raises DeadlineExceeded when there is none within `timeout`.
+        Returns:
+            One such key, with its value.
+
+        Raises:
+            DeadlineExceeded: There was no such key within the timeout.
+            InvalidRequest: `after` is negative.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
@@ -572,6 +991,7 @@ class AsyncVerbs(AsyncWrites):
         page = range_result(await self._read(requests.first_written(prefix, after), False, timeout))
         if page.kvs:
             return page.kvs[0]
+        # The watch starts just after the revision of the read, so that no write in between is missed.
         watch = self.watch(prefix=prefix, start_revision=max(after, page.revision) + 1, only="put", timeout=timeout)
         try:
             event = await watch.poll(ends_at - monotonic())
@@ -584,13 +1004,29 @@ class AsyncVerbs(AsyncWrites):
     # Leases.
 
     def lease(self, ttl: float, *, timeout: float | None = None, shared_id: int = 0) -> "AsyncKeptLease":
-        """A lease that lives as long as its block, however long that is: `async with kv.lease(10) as lease:`.
+        """Make a lease that is kept alive for as long as its `with` block runs.
 
-        It is granted on entry, renewed in the background, and revoked on exit, which deletes its keys. `lease.lost` is
-        set when it has or may have expired; `lease.valid_for` is the number of seconds for which it is certain to live.
-        `ttl`: seconds until it expires if this process fails. `timeout`: the deadline of the grant. `shared_id`: the id
-        of a lease that several clients keep alive together. The first one grants it; it expires `ttl` seconds after the
-        last one has stopped.
+        The lease is granted on entry, renewed in the background, and revoked on exit, which deletes its keys. Entering
+        raises the errors of `lease_grant`. An outage does not interrupt the block: check `lease.lost`, which is set
+        when the lease has or may have expired, or `lease.valid_for`.
+
+        Args:
+            ttl: Seconds after the last renewal at which the lease expires, for example if this process fails.
+            timeout: The deadline of the grant in seconds. None uses the client's timeout.
+            shared_id: The id of a lease that several clients keep alive together. The first client grants it, none
+                revokes it, and it expires `ttl` seconds after the last renewal by any of them. 0 makes a lease for
+                this client alone.
+
+        Returns:
+            The lease, which is a context manager. Nothing is sent to the cluster until it is entered.
+
+        Examples:
+            >>> async with kv.lease(10) as lease:
+            ...     result = await kv.put("worker/7", "alive", lease=lease)
+            ...     await kv.get("worker/7")
+            b'alive'
+            >>> await kv.count("worker/")
+            0
         """
         from raftkv.client.kept_lease import AsyncKeptLease
 
@@ -599,44 +1035,112 @@ class AsyncVerbs(AsyncWrites):
         return AsyncKeptLease(self, self._kv_engine.lease_renewer, ttl, timeout, shared_id)
 
     async def lease_grant(self, ttl: float, *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
-        """Grant a lease that expires after `ttl` seconds unless it is kept alive. Its keys are deleted when it expires.
+        """Grant a lease that you renew yourself. When it expires, its keys are deleted.
 
-        A `ttl` below the cluster's minimum (2 s by default) is raised to it, see the result. `lease_id` 0: the cluster
-        chooses one. Raises LeaseExists, TooManyLeases, LeaseTtlTooLarge, or InvalidRequest for 0 or less.
+        Renew it with `lease_keep_alive_once`, or use `lease` instead, which renews in the background.
+
+        Args:
+            ttl: Seconds until the lease expires unless it is renewed. A TTL below the cluster's minimum, 2 seconds by
+                default, is raised to that minimum.
+            lease_id: The id for the lease. 0 lets the cluster choose.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The id of the lease, and the TTL that was granted.
+
+        Raises:
+            LeaseExists: A lease with this id already exists.
+            TooManyLeases: The cluster, the user or one of its roles has reached its limit of leases.
+            LeaseTtlTooLarge: `ttl` is above 9,000,000,000 seconds.
+            InvalidRequest: `ttl` is 0 or less.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return granted_lease(await self._write(requests.lease_grant(ttl, lease_id), timeout))
 
     async def lease_revoke(self, lease_id: LeaseId, *, timeout: float | None = None) -> int:
-        """End a lease and delete its keys, at one revision.
+        """End a lease and delete all of its keys, at one revision.
 
-        Returns the number of deleted keys. Raises LeaseNotFound.
+        Args:
+            lease_id: The lease or its id.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            LeaseNotFound: The lease does not exist, or has expired.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return int((await self._write(requests.lease_revoke(lease_id), timeout))[2])
 
     async def lease_keep_alive_once(self, lease_id: LeaseId, *, timeout: float | None = None) -> float:
-        """Renew a lease. Returns its TTL in seconds, counted from before this call. Raises LeaseNotFound."""
+        """Renew a lease once.
+
+        Args:
+            lease_id: The lease or its id.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The TTL in seconds. To be safe, count it from the moment before this call.
+
+        Raises:
+            LeaseNotFound: The lease does not exist, or has expired.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return renewed_ttl(await self._ask_leader(requests.keep_alive([lease_id]), timeout), as_lease_id(lease_id))
 
     async def lease_ttl(self, lease_id: LeaseId, *, keys: bool = False, timeout: float | None = None) -> LeaseInfo:
-        """The remaining time of a lease, and with `keys` the keys attached to it. Raises LeaseNotFound."""
+        """Ask the leader how much time a lease has left.
+
+        Args:
+            lease_id: The lease or its id.
+            keys: Also list the keys that are attached to the lease.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The remaining time and the TTL in seconds, and the attached keys if `keys` is set.
+
+        Raises:
+            LeaseNotFound: The lease does not exist, or has expired.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return lease_info(await self._ask_leader(requests.lease_ttl(lease_id, keys), timeout), as_lease_id(lease_id))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
-        """The ids of all leases, in order."""
+        """List the leases of the cluster.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The ids of all leases, in ascending order.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return sorted((await self._read(requests.leases(), False, timeout))[2])
 
     # The cluster.
 
     async def status(self, *, timeout: float | None = None) -> list[dict[str, Any]]:
-        """The status of every member, from the member itself; `role` is "unreachable" and `errors` says why for those
-        that do not answer.
+        """Ask every member for its own status.
 
-        Never raises for a member that is down. Keys: name, id, endpoint, role, term, leader, commit_index,
-        applied_index, revision, db_size_bytes, version, errors.
+        A member that does not answer causes no error. Its `role` is "unreachable", and its `errors` say why.
+
+        Args:
+            timeout: Seconds to wait for a member. None uses the client's timeout.
+
+        Returns:
+            One dict per member, with at least the keys `name`, `id`, `endpoint`, `role`, `term`, `leader`,
+            `commit_index`, `applied_index`, `revision`, `db_size_bytes`, `version` and `errors`.
+
+        Raises:
+            InvalidRequest: `timeout` is NaN.
         """
         from raftkv.client.sansio.status_collector import StatusCollector
 
-        requests.check_number(timeout)  # an InvalidRequest of a member would be part of its status
+        # Check the timeout here: an error from asking a member is not raised, but becomes part of its status.
+        requests.check_number(timeout)
         collector = StatusCollector(self._kv_engine.cluster_view)
         while addresses := collector.next_addresses():
             for address, reply in zip(addresses, await self._kv_engine.ask_status(addresses, timeout), strict=True):
@@ -644,21 +1148,54 @@ class AsyncVerbs(AsyncWrites):
         return collector.rows()
 
     async def ping(self, *, timeout: float | None = None) -> float:
-        """The round trip to a member in seconds, including the time to connect when there was no connection."""
+        """Measure the round trip to one member. This needs no quorum.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The round-trip time in seconds, including the time to connect if there was no connection.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         started_at = monotonic()
         await self._read([PING], True, timeout)
         return monotonic() - started_at
 
     async def members(self, *, timeout: float | None = None) -> list[Member]:
-        """The members of the cluster, as any one of them knows them."""
+        """List the members of the cluster. One member answers from its own state, which needs no quorum.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The voters and learners that this member knows of.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         answer = await self._read([MEMBERS], True, timeout)
         return [member(mapping) for mapping in answer[1]]
 
     async def member_add(
         self, name: str, peer_address: str, *, learner: bool = False, timeout: float | None = None
     ) -> int:
-        """Add a member and return its id; then start it as `name` with `--join`. It gets a vote once it has caught up,
-        unless it is to stay a `learner`. Raises MembershipRefused, MembershipBusy.
+        """Add a member to the cluster. Afterwards, start its server under this name with `--join`.
+
+        Args:
+            name: The name of the new member.
+            peer_address: The address at which the other members reach it, as HOST:PORT.
+            learner: Keep the member without a vote. Otherwise it becomes a voter once it has caught up.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The id of the new member.
+
+        Raises:
+            MembershipRefused: The member cannot be added, for example because its peer address is taken.
+            MembershipBusy: Another membership change was still in progress at the deadline.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         command = requests.change_members(add=[(name, peer_address, learner)])
         answer = await self._control(command, timeout)
@@ -673,48 +1210,110 @@ class AsyncVerbs(AsyncWrites):
         force: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Promote learners to voters, demote voters to learners, and remove members, by name and all in one change.
-        `force`: even if the reachable members are no quorum afterwards. Raises MembershipRefused, MembershipBusy.
+        """Promote, demote and remove members, all in one membership change.
+
+        Args:
+            promote: The names of learners that become voters.
+            demote: The names of voters that become learners.
+            remove: The names of members to remove.
+            force: Make the change even if the reachable voters are no quorum afterwards.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            MembershipRefused: A name is unknown, a learner has not caught up, or the quorum would be lost.
+            MembershipBusy: Another membership change was still in progress at the deadline.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         command = requests.change_members((), promote, demote, remove, force)
         await self._control(command, timeout)
 
     async def member_promote(self, *names: str, timeout: float | None = None) -> None:
-        """Promote learners to voters. Raises MembershipRefused, which says how far a learner is behind."""
+        """Promote learners to voters.
+
+        Args:
+            *names: The names of the learners.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            MembershipRefused: A name is not that of a learner, or a learner has not caught up. The message says how
+                far it is behind.
+            MembershipBusy: Another membership change was still in progress at the deadline.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self.member_change(promote=names, timeout=timeout)
 
     async def member_remove(self, *names: str, force: bool = False, timeout: float | None = None) -> None:
-        """Remove members for good: they stop. A leader transfers leadership first. Raises MembershipRefused."""
+        """Remove members permanently. A removed member stops; a leader transfers its leadership first.
+
+        Args:
+            *names: The names of the members.
+            force: Remove them even if the reachable voters are no quorum afterwards.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            MembershipRefused: A name is unknown, or the quorum would be lost.
+            MembershipBusy: Another membership change was still in progress at the deadline.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self.member_change(remove=names, force=force, timeout=timeout)
 
     async def move_leader(self, name: str = "", *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Transfer leadership to a member ("": the most suitable one).
+        """Transfer leadership to another member.
 
-        Returns the new leader {id, name, address}. Raises TransferRefused.
+        Args:
+            name: The name of the new leader. If it is empty, the most suitable voter is chosen.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The `id`, `name` and `address` of the new leader.
+
+        Raises:
+            TransferRefused: The member has no vote, does not answer or is too far behind, or another member was
+                elected.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         answer = await self._control([MOVE_LEADER, name], timeout)
         return cast(Mapping[str, Any], answer[1]["leader"])
 
     async def defragment(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Have the member at `address` rewrite its database file without free pages, while it serves.
+        """Have one member rewrite its database file without the free pages. The member keeps serving meanwhile.
 
         Simultaneous calls share one run.
 
-        Returns before_bytes, after_bytes and seconds. `timeout` is an hour by default. Raises NoSpace when a second
-        copy does not fit on the disk, Overloaded when writes are faster than the copy or a snapshot is being installed;
-        then the database file is unchanged.
+        Args:
+            address: The client address of the member, as HOST:PORT.
+            timeout: The deadline of the call in seconds. None means one hour.
+
+        Returns:
+            The size of the file as `before_bytes` and `after_bytes`, and the duration as `seconds`.
+
+        Raises:
+            NoSpace: A second copy does not fit on the disk. The database file is unchanged.
+            Overloaded: Writes arrive faster than the copy is made, or a snapshot is being installed. The database file
+                is unchanged.
+            RaftKVError: The member is unavailable, or has refused the call.
         """
         answer = await self._kv_engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
 
     async def usage(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Which prefixes use the space of the member at `address`, and who has written the most in the last minutes.
+        """Ask one member which prefixes use its space, and who has written the most in the last minutes.
 
-        Returns `prefixes` (prefix, keys, live_bytes, history_bytes; the prefix None is all others) and `writers` (user,
-        address, bytes_per_s, writes_per_s), the largest first. `age_s` is the age of the count, and `is_complete` is
-        False while the first one runs. `is_restricted`: the user lacks the role root, and gets only the prefixes that
-        it may read and its own writes. `timeout` is in seconds. Raises Unsupported on etcd, in `raftkv.testing`, and
-        for a member that is older than 0.3.2 or has no store.
+        Args:
+            address: The client address of the member, as HOST:PORT.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            A mapping with two lists, each with its largest entry first. `prefixes` has entries with `prefix`, `keys`,
+            `live_bytes` and `history_bytes`; the prefix None stands for all other keys. `writers` has entries with
+            `user`, `address`, `bytes_per_s` and `writes_per_s`. `age_s` is the age of the count in seconds, and
+            `is_complete` is False while the first count is running. `is_restricted` is True if the user lacks the role
+            root, and so sees only the prefixes that it may read and its own writes.
+
+        Raises:
+            Unsupported: The cluster is etcd or that of `raftkv.testing`, or the member is older than version 0.3.2 or
+                has no store.
+            RaftKVError: The member is unavailable, or has refused the call.
         """
         status = (await self._kv_engine.ask(address, [STATUS, WITH_USAGE], timeout))[1]
         if "usage" not in status:
@@ -730,20 +1329,35 @@ class AsyncVerbs(AsyncWrites):
         progress: Callable[[str, int, int], object] | None = None,
         timeout: float | None = None,
     ) -> Mapping[str, Any]:
-        """Fetch all data from the first endpoint whose member is current, and pass it to `write` piece by piece.
+        """Download a copy of all data from the first endpoint whose member is up to date.
 
-        Together the pieces are a file for `raftkv snapshot restore`. `write` must take each piece whole; with asyncio,
-        it and the other functions may be `async`.
+        Unless `stale` is set, a quorum confirms that the member has every write that was acknowledged before the call.
+        With asyncio, `write`, `restart` and `progress` may be coroutine functions.
 
-        A quorum confirms that the member has every write that was acknowledged before the call. `stale`: for
-        emergencies, ask no quorum, and take what the most advanced of the endpoints has. `restart()` discards what
-        `write` has got; with it, a download that fails begins again at the next endpoint.
-        `progress(step, done_bytes, total_bytes)` is called during the steps "copy" (on the member) and "download".
-        `timeout` (seconds) limits the search for a member; copy and download take as long as they make progress.
+        Args:
+            write: Called with each piece of the backup, and must accept the whole piece. Together the pieces are a
+                file for `raftkv snapshot restore`.
+            stale: For emergencies. Ask no quorum, and take the data of the most advanced member among the endpoints.
+            restart: Called to discard what `write` has received, so that a failed download can start again at the next
+                endpoint. With None, a download that fails midway raises its error.
+            progress: Called as `progress(step, done_bytes, total_bytes)` during the steps "copy" (on the member) and
+                "download". None reports no progress.
+            timeout: Seconds that the search for a member may take. The copy and the download go on for as long as they
+                make progress. None uses the client's timeout.
 
-        Returns revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id, cluster_name, endpoint and
-        stale. Raises NoQuorum, NotLeader or Unreachable if no member is current, DeadlineExceeded if it is stuck,
-        NoSpace if it has no room for the copy, and Corruption if size or checksum do not match.
+        Returns:
+            A mapping with `revision`, `index`, `size_bytes`, `checksum` (the CRC-32 of the whole file), `cluster_id`,
+            `cluster_name`, `endpoint` and `stale`.
+
+        Raises:
+            NoQuorum: No member can reach a quorum that confirms that it is up to date.
+            NotLeader: No leader confirms that a member is up to date.
+            Unreachable: No member with a current store could be reached.
+            DeadlineExceeded: The copy or the download has stopped making progress.
+            NoSpace: The member has no room for its copy.
+            Corruption: The size or the checksum of the download does not match.
+            ClusterMismatch: The endpoints belong to different clusters.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         from raftkv.client.backup import AsyncDownload, is_of_another_cluster, two_clusters_error
 
@@ -763,63 +1377,213 @@ class AsyncVerbs(AsyncWrites):
     # Users and roles: docs/auth.md.
 
     async def auth_enable(self, *, timeout: float | None = None) -> None:
-        """Require a login for everything from now on. Raises RootUserMissing, RootRoleMissing, InsecurePeers."""
+        """Enable authentication, so that requests need a login from now on.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RootUserMissing: There is no user named root.
+            RootRoleMissing: The user root lacks the role root.
+            InsecurePeers: The members do not use mutual TLS with each other.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([AUTH_ENABLE, 0], timeout)
 
     async def auth_disable(self, *, timeout: float | None = None) -> None:
-        """Permit everything without a login. Ends all logins."""
+        """Disable authentication, so that everything is permitted without a login. This ends all logins.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([AUTH_DISABLE, 0], timeout)
 
     async def auth_status(self, *, timeout: float | None = None) -> AuthStatus:
-        """Whether a login is required, and the revision of users and roles."""
+        """Ask whether authentication is enabled.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            A named tuple of `enabled` and `revision`, which is the revision of the users and roles.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return auth_requests.auth_status(await self._read([AUTH_STATUS, 0], False, timeout))
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
-        """Add a user; `password` None: one that can never have a password.
+        """Add a user, who has no roles yet.
 
-        Only a hash of the password leaves this process. Raises UserExists.
+        Args:
+            name: The name of the user.
+            password: The password, of which this call sends only a hash. None makes a user who can never have a
+                password, and logs in with a client certificate.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            UserExists: A user with this name already exists.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         password_hash = None if password is None else await self._kv_engine.hash(password)
         await self._write(auth_requests.user_add(name, password_hash), timeout)
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a user and end its logins. Raises UserNotFound."""
+        """Delete a user, and end the user's logins.
+
+        Args:
+            name: The name of the user.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            InvalidAuthManagement: The user is root, and authentication is enabled.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([USER_DELETE, 0, name], timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Change a user's password and end its logins. Raises UserNotFound."""
+        """Change the password of a user, and end the user's logins.
+
+        Args:
+            name: The name of the user.
+            password: The new password, of which this call sends only a hash.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
-        """The roles of a user. Raises UserNotFound."""
+        """List the roles of a user.
+
+        Args:
+            name: The name of the user.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The names of the roles.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return list((await self._read([USER_GET, 0, name], False, timeout))[2])
 
     async def user_list(self, *, timeout: float | None = None) -> list[str]:
-        """The names of all users."""
+        """List the users.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The names of all users.
+
+        Raises:
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return list((await self._read([AUTH_LIST, 0, LIST_USERS], False, timeout))[2])
 
     async def user_grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Give a user a role. Raises UserNotFound, RoleNotFound."""
+        """Give a role to a user.
+
+        Args:
+            user: The name of the user.
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            RoleNotFound: The role does not exist.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([USER_GRANT_ROLE, 0, user, role], timeout)
 
     async def user_revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Take a role from a user. Raises UserNotFound, RoleNotGranted."""
+        """Take a role away from a user.
+
+        Args:
+            user: The name of the user.
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            RoleNotGranted: The user does not have this role.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
 
     async def role_add(self, role: str, *, timeout: float | None = None) -> None:
-        """Add a role, which permits nothing yet. Raises RoleExists."""
+        """Add a role, which has no permissions yet.
+
+        Args:
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RoleExists: A role with this name already exists.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([ROLE_ADD, 0, role], timeout)
 
     async def role_delete(self, role: str, *, timeout: float | None = None) -> None:
-        """Delete a role and take it from all users. Raises RoleNotFound."""
+        """Delete a role, and take it away from all users.
+
+        Args:
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            InvalidAuthManagement: The role is root, and authentication is enabled.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write([ROLE_DELETE, 0, role], timeout)
 
     async def role_get(self, role: str, *, timeout: float | None = None) -> list[Permission]:
-        """The permissions of a role. Raises RoleNotFound."""
+        """List the permissions of a role.
+
+        Args:
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            One named tuple of `kind`, `key` and `range_end` per permission. An empty `range_end` means the key alone,
+            and a zero byte all keys from `key` on.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return auth_requests.permissions(await self._read([ROLE_GET, 0, role], False, timeout))
 
     async def role_list(self, *, timeout: float | None = None) -> list[str]:
-        """The names of all roles."""
+        """List the roles.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            The names of all roles.
+
+        Raises:
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return list((await self._read([AUTH_LIST, 0, LIST_ROLES], False, timeout))[2])
 
     async def role_grant_permission(
@@ -832,8 +1596,23 @@ class AsyncVerbs(AsyncWrites):
         prefix: Bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Permit `kind` on a key, on [key, range_end) or on a prefix. This replaces the kind granted for the same
-        range. Raises RoleNotFound, InvalidRequest.
+        """Permit a role to access a key, a range of keys or a prefix.
+
+        This replaces any permission that the role has for exactly the same range.
+
+        Args:
+            role: The name of the role.
+            kind: "read", "write" or "readwrite".
+            key: A single key, or the first key of a range.
+            range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+            prefix: Select all keys with this prefix, instead of `key` and `range_end`.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            InvalidRequest: `kind` is unknown, or neither or both of `key` and `prefix` are given.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self._write(auth_requests.grant_permission(role, kind, key, range_end, prefix), timeout)
 
@@ -846,7 +1625,21 @@ class AsyncVerbs(AsyncWrites):
         prefix: Bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Revoke the permission that was granted for exactly this range. Raises RoleNotFound, PermissionNotGranted."""
+        """Revoke the permission that a role was granted for exactly this key, range or prefix.
+
+        Args:
+            role: The name of the role.
+            key: A single key, or the first key of a range.
+            range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+            prefix: Select all keys with this prefix, instead of `key` and `range_end`.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            PermissionNotGranted: The role has no permission for exactly this range.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write(auth_requests.revoke_permission(role, key, range_end, prefix), timeout)
 
     async def role_set_quota(
@@ -858,12 +1651,23 @@ class AsyncVerbs(AsyncWrites):
         pool_requests: int | EllipsisType | None = ...,
         timeout: float | None = None,
     ) -> None:
-        """Set quotas of a role. None removes a quota; one that is not named stays as it is.
+        """Set quotas of a role. None removes a quota, and a quota that you leave out stays as it is.
 
-        `bytes`: of the keys in the ranges that the role may write; each counts 256 bytes, three times its length, and
-        its value. `leases`, `pool_requests`: how many its users may have together. Above a quota they get NoSpace,
-        TooManyLeases or TooManyPoolRequests. Raises RoleNotFound, InvalidRequest, or Unsupported on etcd and while a
-        member is older than version 0.3.2.
+        Args:
+            role: The name of the role.
+            bytes: The maximum size of the keys in the ranges that the role may write. Each key counts as 256 bytes,
+                plus three times its length, plus its value. Above the quota, writes raise NoSpace.
+            leases: How many leases the users of the role may have together. Further grants raise TooManyLeases.
+            pool_requests: How many pool requests the users of the role may have together. Further requests raise
+                TooManyPoolRequests.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            InvalidRequest: A quota is not a valid number.
+            Unsupported: The cluster is etcd, or a member is older than version 0.3.2.
+            PermissionDenied: Authentication is enabled, and the user lacks the role root.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         command = auth_requests.set_quota(role, bytes=bytes, leases=leases, pool_requests=pool_requests)
         try:
@@ -875,10 +1679,23 @@ class AsyncVerbs(AsyncWrites):
             raise Unsupported(text, details={"version": "0.3.2"}) from None
 
     async def role_quotas(self, role: str, *, timeout: float | None = None) -> dict[str, Quota]:
-        """The quotas that a role has, with their use: "bytes", "leases" and "pool_requests". Raises RoleNotFound."""
+        """Read the quotas of a role, and how much of each is used.
+
+        Args:
+            role: The name of the role.
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            A named tuple of `limit` and `used` for each of "bytes", "leases" and "pool_requests" that has a quota.
+            `used` is None while the member is still counting the keys.
+
+        Raises:
+            RoleNotFound: The role does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return auth_requests.quotas(await self._read([ROLE_GET, 0, role], False, timeout))
 
-    # Commands by kind.
+    # Helpers that send a command as one of the kinds of retry.py.
 
     def _wait(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
         return self._kv_engine.wait(command, timeout)

@@ -25,14 +25,15 @@ from raftkv.wire.users import AUTH_STATUS
 PIECE_BYTES: Final = 1 << 20
 ROUND_PAUSE_S: Final = 0.25
 CLOSE_TIMEOUT_S: Final = 1.0
-# A member that stops answering pings is given up within seconds. The limits below are for one whose disk is stuck.
+# The client gives up within seconds on a member that stops answering pings. The limits below are for a member that
+# answers pings, but whose disk is stuck.
 STALL_S: Final = 60.0
-# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as
-# a very slow disk needs for it.
+# A copy reports no progress while it waits for another copy, is synced, or is verified. So the allowed stall grows
+# with the size of the store, by the time that a very slow disk would need for it.
 SLOWEST_BYTES_PER_S: Final = 5_000_000
 OLDER_MEMBER_TIMEOUT_S: Final = 3600.0  # up to version 0.3.0, a member reports no progress
 
-# Every other member would give the same answer.
+# These errors end the backup at once, because every other member would give the same answer.
 _FINAL_CODES: Final = REFUSED_LOGINS | STALE_LOGINS | {"permission_denied", "unsupported", "client_closed"}
 
 
@@ -58,9 +59,9 @@ class Download:
         self._written_bytes = 0
 
     def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
-        """Ask the members in turn.
+        """Ask the members in turn until one delivers a backup.
 
-        Within the timeout, ask those again whose refusal may pass, as during an election.
+        Until the timeout, members whose error is temporary, as during an election, are asked again.
         """
         deadline = monotonic() + self._timeout_s
         errors: dict[str, RaftKVError] = {}
@@ -90,23 +91,25 @@ class Download:
             if isinstance(revision, RaftKVError):
                 raise revision
             made = self._wait_for_copy(address, opened)
-            # An older member may have lost its store, and since the read the address may lead to another member.
+            # Check the copy itself: an older member may have lost its store, and the address may lead to a different
+            # member than it did for the read above.
             if not made["cluster_id"]:
                 raise Unreachable("this member has no store, so its backup would be empty")
             if made["revision"] < revision:
                 raise Unreachable(f"its copy has revision {made['revision']}, but the cluster is at {revision}")
             return self._download(address, made)
         finally:
-            with suppress(RaftKVError):  # then the member closes it after a while
+            # If this request fails, the member discards the copy by itself after a while.
+            with suppress(RaftKVError):
                 self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
 
     def _current_revision(self, address: str) -> int | RaftKVError:
-        """The revision of a linearizable read.
+        """The revision of a linearizable read at this member, which the backup must have reached.
 
-        Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
+        This check is needed because a member up to version 0.3.0 copies whatever data it has.
 
-        Raises the error of a member that is not current. A refusal of the read as such is returned: the request for the
-        backup will be refused as well, with a message that is about backups.
+        Raises the error of a member that is not up to date, or that refuses the login. Any other refusal is returned
+        instead: the backup request will be refused as well, and with a message that is about backups.
         """
         try:
             return int(self._ask(address, [AUTH_STATUS, 0], self._timeout_s)[1])  # it needs no key
@@ -156,11 +159,12 @@ class Download:
 
 
 class _BadFunction(Exception):
-    """A function of the caller does not work as it must. No other member would help."""
+    """A callback of the caller breaks its contract. Trying another member would not help."""
 
 
 def _call(function: Callable[..., object], *arguments: object) -> object:
-    """Call a function of the caller. Only a client for asyncio can wait for one that is `async`."""
+    """Call a callback of the caller. Only the client for asyncio can wait for a coroutine function."""
+    # In the generated blocking code, the first `if` does nothing, so the second one catches a coroutine function.
     result = function(*arguments)
     if isawaitable(result):
         result = result
@@ -171,9 +175,9 @@ def _call(function: Callable[..., object], *arguments: object) -> object:
 
 
 def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
-    """One error with the reason of each member.
+    """Combine the errors of all members into one error that lists each reason.
 
-    Its code is that of the first member that had more to say than `unreachable`.
+    Its code is that of the first error other than `unreachable`, if there is one.
     """
     chosen = min(errors.values(), key=lambda error: error.code == "unreachable")
     # A member that knows no leader answers `not_leader`, whose text would send the reader to the leader for a backup.
@@ -190,12 +194,15 @@ def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
 
 
 def is_of_another_cluster(error: RaftKVError) -> bool:
-    """Whether a member was refused because the client has talked to one of another cluster first."""
+    """Whether the client refused a member because it had already talked to a member of a different cluster."""
     return "belongs to cluster" in error.message
 
 
 def two_clusters_error(reasons: str) -> ClusterMismatch:
-    """Only the operator knows which of the two is the current one. Even a stale backup must not be a guess."""
+    """The error for endpoints of two clusters.
+
+    Only the operator knows which of them is the current one, so the client does not guess, even for a stale backup.
+    """
     return ClusterMismatch(
         "the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): "
         f"{reasons}"

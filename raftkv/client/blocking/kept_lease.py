@@ -16,12 +16,16 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError, TooManyLeases, Unsupported
 from raftkv.wire.commands import RESERVED, Answer, Command
 
-WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
-IDLE_MAX: Final = 8  # leases for each name and TTL
+WITHDRAW_S: Final = 2.0
+"""The timeout for revoking a lease that is no longer needed. It is short, because the lease also expires by itself."""
+IDLE_MAX: Final = 8
+"""The maximum number of idle leases for each lock name and TTL."""
 IDLE_NAMES_MAX: Final = 64
-IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
+IDLE_TTL_S_MAX: Final = 60.0
+"""Leases with a longer TTL are not left idle: only `close` revokes an idle lease, so it has to expire soon."""
 FRESH: Final = 0.9
-"""Of its TTL: an idle lease with less time left is renewed first, because holders count on nearly all of it."""
+"""An idle lease is renewed before reuse if less than this share of its TTL is left: holders rely on nearly all of it.
+"""
 
 
 class LeaseClient(Protocol):
@@ -46,7 +50,18 @@ class LeaseClient(Protocol):
 
 
 class KeptLease:
-    """A lease that is kept alive while its `with` block runs; made by `Client.lease`."""
+    """A lease that is kept alive while its `with` block runs. `kv.lease` makes one.
+
+    The lease is granted on entry and revoked on exit, and can be entered only once. Losing it does not interrupt the
+    block, so check `lost` or `valid_for` before work that relies on its keys.
+
+    Attributes:
+        lost: An event that is set when the lease has expired or may have, so that its keys may belong to another
+            client. It is never cleared, and is always set in a forked child.
+        at_risk: An event that is set while a renewal is overdue, that is, when half of the TTL has passed since the
+            last renewal. It is cleared when a renewal succeeds.
+        doubt: The older name of `at_risk`.
+    """
 
     __reduce__ = refuse_pickle
     __repr__ = shown
@@ -61,14 +76,8 @@ class KeptLease:
         draw_id: Callable[[], int] = draw_lease_id,
     ) -> None:
         self.lost = Event()
-        """Set when the lease has expired, or may have: its keys may belong to another client.
-
-        Never cleared. Always set in forked children.
-        """
         self.at_risk = Event()
-        """Set while a renewal is overdue: half of the TTL has passed since the last one. Cleared when one succeeds."""
         self.doubt = self.at_risk
-        """The older name of `at_risk`."""
         self._client = client
         self._get_renewer = get_renewer
         self._ttl = ttl
@@ -78,17 +87,18 @@ class KeptLease:
         self._renewal: Renewal | None = None
         self._renewer: Renewer | None = None
         self._idle: list[Renewal] | None = None
-        """Where it stays for the next lock; None: it is revoked."""
+        """The list of idle leases that this lease joins when it is released. None means that it is revoked instead."""
         self._former: Renewal | None = None
-        """The idle lease that it takes over."""
+        """The idle lease that this object will reuse when it is entered."""
         self._uses_reserve = False
-        """It is that of a lock, a claim or another hold, for which the cluster reserves some of its leases."""
+        """Whether the lease backs a lock, a claim or another hold, for which the cluster reserves some of its leases.
+        """
         self._is_ended = False
-        """It was revoked, dropped or left idle. Its id may belong to a later lock, so none of that happens twice."""
+        """Whether the lease was revoked, dropped or left idle. That must happen once: a later lock may have its id."""
 
     @property
     def id(self) -> int:
-        """For other clients. `put(..., lease=lease)` takes the lease itself, too."""
+        """The id of the lease, for passing to other clients. `put(..., lease=lease)` also takes the lease itself."""
         return self._entered().lease_id
 
     @property
@@ -98,9 +108,9 @@ class KeptLease:
 
     @property
     def valid_for(self) -> float:
-        """The number of seconds from now for which the lease is certain to live; 0 when it is lost.
+        """The number of seconds from now for which the lease is certain to live, even without a renewal.
 
-        Time for which the machine was suspended counts.
+        It is 0 once the lease is lost. Time during which the machine was suspended counts as elapsed.
         """
         renewal = self._entered()
         return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.ends_at - clock())
@@ -118,7 +128,8 @@ class KeptLease:
             else:
                 ttl, renewed_at = self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
-            self._former = None  # it refers to its own holder, so all holders of the lease would stay in memory
+            # The old Renewal refers to its holder. Keeping it would keep every earlier holder of the lease in memory.
+            self._former = None
             self.lost.is_due = self._renewal.is_over
             self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()
@@ -126,7 +137,8 @@ class KeptLease:
         except ANY_FAILURE as error:
             self._let_expire()
             ends_at = sent_at + (self._client._timeout_s if self._timeout is None else self._timeout)
-            # After the whole time without an answer, a withdrawal would take as long, and have none either.
+            # The lease may have been granted, so try to revoke it. Skip that if the whole timeout has passed without
+            # an answer, because the revocation would most likely wait in vain as well.
             if not self._shared_id and getattr(error, "may_have_happened", True) and clock() < ends_at:
                 self._withdraw(lease_id)
             raise
@@ -142,15 +154,17 @@ class KeptLease:
             self._let_expire()
 
     def _reuse(self, name: str) -> None:
-        """Before it is entered, for a holder of one key: take over an idle lease of the lock with this name, if there
-        is one, and stay idle at the end.
+        """Reuse an idle lease of the lock with this name, if there is one, and leave this lease idle when it is
+        released.
+
+        Call this before the lease is entered, and only for a holder that attaches a single key.
         """
         self._client._check_loop()
-        # A forked child leaves its parent's alone.
+        # The fork generation is part of the key, so that a forked child does not reuse its parent's leases.
         by_kind, kind = self._client._idle_leases, (fork.generation, self._ttl, name)
         self._idle = by_kind.get(kind)
         if self._idle is None and self._ttl <= IDLE_TTL_S_MAX:
-            # Only from the second hold on, so that a lock that is taken once leaves nothing behind.
+            # The first hold only registers the name, so that a lock that is taken once leaves no idle lease behind.
             if len(by_kind) >= IDLE_NAMES_MAX:
                 by_kind.clear()
             by_kind[kind] = []
@@ -164,7 +178,8 @@ class KeptLease:
 
     def _grant(self, lease_id: int) -> float:
         """Grant the lease, or renew it if it exists. Returns its TTL in seconds."""
-        may_exist = bool(self._shared_id or self._former)  # all clients but the first one find a shared one
+        # A reused lease usually exists, and so does a shared lease for every client but the first.
+        may_exist = bool(self._shared_id or self._former)
         while True:
             if may_exist:
                 try:
@@ -177,6 +192,7 @@ class KeptLease:
                 may_exist = True  # granted by another client, or by an attempt that was not answered
 
     def _grant_new(self, lease_id: int) -> GrantedLease:
+        """Grant the lease. If the cluster is short of leases, the lease of a hold is requested from the reserve."""
         try:
             return self._client.lease_grant(self._ttl, lease_id=lease_id, timeout=self._timeout)
         except TooManyLeases as refusal:
@@ -191,7 +207,7 @@ class KeptLease:
     def _withdraw(self, lease_id: int) -> None:
         """Revoke a lease that may have been granted although entering failed.
 
-        That is safe, because its id was drawn here.
+        No other client can be using the lease, because this client chose its id at random.
         """
         try:
             self._client.lease_revoke(lease_id, timeout=WITHDRAW_S)
@@ -199,20 +215,22 @@ class KeptLease:
             pass  # it was not granted, or it expires by itself
 
     def revoke(self) -> None:
-        """Stop renewing the lease, and end it with its keys unless it is shared.
+        """Stop renewing the lease, and revoke it, which deletes its keys. The end of the block does this, too.
 
-        If the cluster is unreachable, the client revokes it in the background as soon as the cluster is back.
+        A shared lease is not revoked, because other clients may still need it. An outage raises no error: the client
+        then revokes the lease in the background as soon as the cluster is back.
 
-        Raises NotHeld in a forked child: the lease belongs to the parent process.
+        Raises:
+            NotHeld: This is a forked child, and the lease belongs to the parent process.
+            InvalidRequest: The lease has not been entered.
         """
         self._end()
 
     def _end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
-        """As `revoke`.
+        """Do the work of `revoke`, and return how many keys the lease still had.
 
-        Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
-
-        With its only key, and the revision that has created it, the lease may stay idle.
+        The result is 0 if the cluster no longer had the lease, and None if the number is unknown. If the caller passes
+        the lease's only key and its create revision, that key may be deleted instead, and the lease left idle.
         """
         self.lost.check_owner("this lease")
         renewal, renewer = self._entered(), self._renewer
@@ -231,7 +249,8 @@ class KeptLease:
                 delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
                 keys = int(delete.commit().succeeded)
                 if keys:
-                    is_settled = True  # first: the next lock may have it at once
+                    # Set the flag first: once the lease is in the list, the next lock may use it at once.
+                    is_settled = True
                     self._idle.append(renewal)
             if not keys:
                 keys = self._client.lease_revoke(renewal.lease_id)
@@ -241,26 +260,28 @@ class KeptLease:
         except RaftKVError:
             keys = None
         finally:
-            if not is_settled:  # also after a cancellation. Others would have to wait until it expires
+            # After a failure or a cancellation, revoke in the background, or waiters would have to wait for the
+            # expiry.
+            if not is_settled:
                 renewer.drop(renewal.lease_id)
         renewal.lose()
         return keys
 
     def _let_expire(self) -> None:
-        """Stop renewing it, also if an exception out of a signal handler kept `revoke` from doing so."""
+        """Stop renewing the lease, even if an exception from a signal handler has kept `revoke` from doing so."""
         if self._renewal is not None:
             self._renewal.released = True
             self._renewal.stop_sharing()
 
     def _drop(self) -> None:
-        """As `revoke`, in the background: nobody can use it any more."""
+        """Revoke the lease in the background, because the program can no longer use it."""
         if self._renewer is not None and not (self._is_ended or self._shared_id or self.lost.is_inherited):
             self._is_ended = True
             self._let_expire()
             self._renewer.drop(self.id)
 
     def _abandon(self) -> None:
-        """Stop renewing it, and report it as lost: its holder was interrupted and may not know that it has it."""
+        """Stop renewing the lease and report it as lost, because its holder was interrupted and may not know of it."""
         self._let_expire()
         if self._renewal is not None:
             self._renewal.lose()

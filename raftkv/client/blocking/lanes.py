@@ -8,13 +8,13 @@ from raftkv.client.threads.lane_lock import LaneLock
 from raftkv.errors import DeadlineExceeded
 
 LANE_WINDOW: Final = 1
-"""How many writes of a lane's session can be under way."""
+"""How many writes of a lane's session can be in flight."""
 LANES_MAX: Final = 4
 PREFIXES_MAX: Final = 1024
 
 
 class Lane:
-    """A session for some takes. `submit` sends a command in it."""
+    """A session in which takes run one at a time. `submit` sends a command in that session."""
 
     def __init__(self, submit: Submit) -> None:
         self.submit = submit
@@ -33,7 +33,7 @@ class Lane:
 
 
 class Lanes:
-    """The lanes of one client in one process. `new_session` is that of its engine."""
+    """The lanes of one client in one process. `new_session` is the method of the client's engine."""
 
     def __init__(self, new_session: Callable[[int], Submit]) -> None:
         self._new_session = new_session
@@ -46,6 +46,6 @@ class Lanes:
             self._numbers.clear()
         number = self._numbers.setdefault(prefix, len(self._numbers) % LANES_MAX)
         if number not in self._lanes:
-            # If two threads come at once, both get the first lane. The session of the other one never connects.
+            # If two threads race here, both get the lane that was stored first. The other session never connects.
             self._lanes.setdefault(number, Lane(self._new_session(LANE_WINDOW)))
         return self._lanes[number]

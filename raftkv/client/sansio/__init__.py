@@ -1,4 +1,4 @@
-"""The client's decisions without I/O: requests, retries, sessions and the native protocol.
+"""The client's logic, without any I/O: requests, retries, sessions and the native protocol.
 
-The engines carry them out.
+The engines do the I/O that this code decides on.
 """

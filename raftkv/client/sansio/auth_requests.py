@@ -1,4 +1,4 @@
-"""The verbs of users and roles as commands, and their answers as named tuples; for both clients."""
+"""Builds the commands for users and roles, and turns their answers into named tuples. Both clients use it."""
 
 from types import EllipsisType
 from typing import Final, Literal, NamedTuple, TypeAlias
@@ -47,7 +47,7 @@ class AuthStatus(NamedTuple):
 
 
 def user_add(name: str, password_hash: str | None) -> Command:
-    """`password_hash` None: the user can never have a password."""
+    """The command that adds a user. If `password_hash` is None, the user can never have a password."""
     return [USER_ADD, 0, name, password_hash or "", password_hash is None]
 
 

@@ -1,5 +1,6 @@
-"""Lines of the logger `raftkv.client`. Those at debug level show new and lost connections, retries, and changes of the
-member that is asked.
+"""Writes to the logger `raftkv.client`.
+
+At debug level it shows new and lost connections, retries, and switches to another member.
 """
 
 import sys
@@ -13,16 +14,14 @@ if TYPE_CHECKING:
 DEBUG: Final = 10  # of `logging`
 
 _logger: "logging.Logger | None" = None
-"""Kept, because getLogger takes a lock of the whole program, which an exception out of a signal handler can leave
-locked.
-"""
+"""The cached logger. getLogger takes a global lock, which an exception from a signal handler can leave locked."""
 
 
 def debug(text: str, *values: object) -> None:
-    """Log one line at debug level. `values` are figures, addresses and errors, never keys, values or passwords.
+    """Log one line at debug level. `values` may be numbers, addresses and errors, but never keys, values or passwords.
 
-    `logging` is not imported for it, because the command line would have to wait for that. A program that has not
-    imported it reads no logs.
+    This does not import `logging`, which would delay the command line. A program that has not imported `logging`
+    cannot have enabled debug output anyway.
     """
     global _logger
     if _logger is None:
@@ -33,7 +32,8 @@ def debug(text: str, *values: object) -> None:
         _logger = logging.getLogger("raftkv.client")
     if _logger.isEnabledFor(DEBUG):
         line = text % tuple(_described(value) for value in values)
-        _logger.debug("%s", " ".join(line.split()))  # an address may come from a member, with anything in it
+        # Collapse whitespace, because an address that a member has sent may contain line breaks.
+        _logger.debug("%s", " ".join(line.split()))
 
 
 def warn(text: str, *values: object) -> None:
@@ -44,5 +44,8 @@ def warn(text: str, *values: object) -> None:
 
 
 def _described(value: object) -> object:
-    """An error by its code: its message may quote a request. That of Unreachable is the client's own."""
+    """Replace an error with its code, because its message may quote a request.
+
+    Unreachable keeps its message, which the client itself has written.
+    """
     return value.code if isinstance(value, RaftKVError) and value.code != "unreachable" else value

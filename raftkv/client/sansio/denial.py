@@ -1,4 +1,4 @@
-"""What a refusal for lack of a permission says: which user, and which key."""
+"""Adds the user and the key to the message of a PermissionDenied error."""
 
 import os
 from typing import Any, Final, Sequence
@@ -10,9 +10,9 @@ _WORDS: Final = {PUT: "write", INCREMENT: "write", APPEND: "write", DELETE_RANGE
 
 
 def with_subject(error: RaftKVError, command: Sequence[Any], user: str | None) -> RaftKVError:
-    """The refusal of a command of this user, with both in its message. Any other error stays as it is.
+    """Name the user and the key in the message of a PermissionDenied. Any other error is returned unchanged.
 
-    Members do not say it: their answers are replicated, so they are the same in all versions.
+    Members cannot add this themselves: their answers are replicated state, and must be the same in all versions.
     """
     if error.code != PermissionDenied.code or error.message != PermissionDenied().message or user is None:
         return error

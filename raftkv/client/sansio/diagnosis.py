@@ -1,6 +1,7 @@
-"""What is wrong with a cluster, from the status of its members, and the repair: for `raftkv doctor` and the console.
+"""Finds the problems of a cluster in the status of its members, and says how to repair each.
 
-SANS-IO.
+`raftkv doctor` and the console use it. It does no I/O. A "row" is the status of one member, as `Client.status` returns
+it.
 """
 
 from typing import Any, Mapping, NamedTuple, Sequence
@@ -52,13 +53,13 @@ REPAIRS = {
         "(advertise_peer), for which their certificates must be valid (docs/tls.md)"
     ),
 }
-"""By the code that an error of the status begins with."""
+"""The repair for each error code with which an error in a member's status can begin."""
 
 REPAIRS_WITH_MAJORITY = {
     "diverged": "stop that member, run `raftkv member remove NAME`, delete its data directory and start it again",
     "duplicate_member": "stop the second process and delete its data directory",
 }
-"""Like REPAIRS, for those that delete data. They are given only while a healthy majority has that data."""
+"""Repairs that delete data. They are suggested only while a healthy majority has that data."""
 REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
 
 CORRECT_NAME = "correct the name in --endpoints or in the member's advertise, or how this machine resolves names"
@@ -89,7 +90,10 @@ CLIENT_REPAIRS = {
     "name or service not known": CORRECT_NAME,
     "name resolution": CORRECT_NAME,
 }
-"""By a part of the reason why this client cannot ask a member that may work. The first one that fits counts."""
+"""Repairs for when this client cannot ask a member that may be healthy, by a substring of the error.
+
+The first match is used, so specific substrings come before general ones.
+"""
 
 
 START_AGAIN = (
@@ -100,7 +104,7 @@ START_AGAIN = (
 
 
 class Finding(NamedTuple):
-    """`repair` says what to do; empty if nothing needs to be done."""
+    """One problem or notice about a member or the cluster. `repair` says what to do, or is empty if nothing is needed."""
 
     level: str
     subject: str
@@ -109,18 +113,21 @@ class Finding(NamedTuple):
 
 
 class _Links(NamedTuple):
-    """What the members that answer say about their connections with another one. Before 0.3.3 they say nothing."""
+    """What the answering members report about their connections with one other member. Empty before version 0.3.3."""
 
-    connected_to: list[str]  # the names of those to which it has connected
-    address: str  # the peer address at which they try it
-    error: str  # why one of them cannot connect to it
+    # The names of the members to which that member has connected.
+    connected_to: list[str]
+    # The peer address at which the others try to reach that member.
+    address: str
+    # Why one of the others cannot connect to that member.
+    error: str
 
 
 def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
-    """`rows`: as of Client.status. `members`: the member table; empty if it is not known."""
+    """All findings, given the result of `Client.status` and the member table, which is empty if it is unknown."""
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_majority = _has_healthy_majority(rows, members)
-    # Each member of a younger cluster reports the same older one.
+    # Remove duplicates: every member of a younger cluster reports the same older cluster.
     errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
     return [
         *_quorum(rows, members),
@@ -142,10 +149,9 @@ def _codes(row: Mapping[str, Any]) -> set[str]:
 
 
 def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
-    """Whether a majority of the voters answers with all of its data and a leader, and there is no sign of a second
-    cluster.
+    """Whether a majority of the voters answers with intact data and a leader, and nothing suggests a second cluster.
 
-    Only then can the data of another member be given up.
+    Only then is it safe to advise deleting the data of another member.
     """
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_rival = any(_codes(row) & {"older_data", "second_cluster"} for row in answering) or any(
@@ -163,7 +169,8 @@ def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[M
 
 def _links(rows: Sequence[Mapping[str, Any]], member_id: int) -> _Links:
     links = [(row["name"], link) for row in rows for link in row.get("peers", ()) if link["id"] == member_id]
-    # Those to which it has connected know the address that it announces now; the others may have an older one.
+    # Prefer the report of a member to which this one has connected, because it has the current address. Among those,
+    # prefer a report with an error.
     links.sort(key=lambda named: (not named[1]["has_connected"], not named[1]["error"]))
     first = links[0][1] if links else {"address": "", "error": ""}
     return _Links([name for name, link in links if link["has_connected"]], first["address"], first["error"])
@@ -182,8 +189,10 @@ def _wrong_peer_address(subject: str, links: _Links) -> Finding:
 
 
 def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool) -> list[Finding]:
-    # A member's client address is recorded once it follows a leader. Without one, it may run all the same. If such a
-    # founder has data, that is of an older cluster.
+    """Findings for the members and endpoints that did not return a status."""
+    # A member's client address is recorded once it follows a leader, so a member without one may still be running. If
+    # such a founding member has data, that data belongs to an older cluster. Added members that have not reported yet
+    # are left to `_membership`.
     never_followed = {member.id for member in members if not member.address}
     announced = {member.id for member in members if not member.address and not member.voter}
     found = []
@@ -215,7 +224,8 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_ma
                 "it may have the only copy of an older cluster's data, and its log says what to do"
             )
         elif links.connected_to and not links.error and "refused" in reason.lower():
-            # Only a refusal: the connections of a process that hangs, or of a machine that is gone, stay for a while.
+            # This holds only for a refused connection. After a timeout, peer connections prove nothing: those of a
+            # hung process or a failed machine stay open for a while.
             repair = (
                 f"it is connected with {', '.join(sorted(links.connected_to))}, so it runs: correct --endpoints, "
                 "or restart it with an advertise that leads to its listen"
@@ -234,7 +244,10 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_ma
 
 
 def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
-    """A process that runs no member refuses the request for its status, and says why. None for other reasons."""
+    """The finding for a server process that runs without a member, and so has refused the status request.
+
+    Returns None if `reason` is not one of the refusals of such a process.
+    """
     if WAITS_TO_JOIN in reason:
         repair = (
             "it joins by itself, once the step that it names is done"
@@ -263,12 +276,13 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
 
 
 def _has_leader(rows: Sequence[Mapping[str, Any]]) -> bool:
-    """Also if this client cannot ask it, for example because its certificate has expired."""
+    """Whether any member knows a leader, even one that this client cannot ask, as after its certificate has expired."""
     return any(row["role"] == "leader" or row.get("leader") for row in rows)
 
 
 def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
-    # Members that wait to found a cluster say so themselves.
+    """The finding that explains why the cluster has no working leader, if that is the case."""
+    # Members that are waiting to found a cluster report that as an error of their own.
     answering = [row for row in rows if row["role"] != UNREACHABLE and "founding" not in _codes(row)]
     if damaged := _damaged(answering, rows):
         return [damaged]
@@ -303,7 +317,7 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
 
 
 def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]) -> Finding | None:
-    """Who has what, if members with damaged data wait and no leader can give them what they lack."""
+    """The finding for members with damaged data that no leader can repair. It lists what each member still has."""
     has = {
         "": "all of its data",
         "store": "its whole log, but no store",
@@ -323,7 +337,8 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
     best = max(with_store, key=lambda row: row["last_index"], default=None)
     leader = next((row for row in answering if row["role"] == "leader"), None)
     if best is not None and leader is not None and best["last_index"] + 1 >= leader.get("first_index", 0):
-        return None  # the leader's log continues that member's, which then takes over
+        # The leader's log can bring that member up to date, which then takes over as the leader.
+        return None
     choices = ["restore a backup"]
     if best is not None:
         # Members with a damaged log may have had more.
@@ -353,6 +368,7 @@ def _log_without_store(row: Mapping[str, Any]) -> tuple[bool, int]:
 
 
 def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    """The finding for endpoints that belong to different clusters."""
     by_id: dict[str, list[str]] = {}
     for row in answering:
         if row.get("cluster_id") not in (None, "", "0"):
@@ -364,12 +380,14 @@ def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
 
 
 def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
+    """Findings for the errors that a member reports in its own status."""
     repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
     found = []
     for error in map(str, row["errors"]):
         code, _, text = error.partition(": ")
         if code in ("no_leader", "no_quorum"):
-            continue  # of the cluster, not of this member
+            # `_quorum` and `_cut_off` report these.
+            continue
         if code == "no_connection" and "founding" in _codes(row):
             continue  # that error names the same members
         if code == "no_space":
@@ -386,7 +404,7 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
 
 
 def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
-    """Members that know no leader although there is one."""
+    """Findings for members that know no leader although the cluster has one."""
     if not _has_leader(answering):
         return []
     addresses = {member.id: member.peer_address for member in members}
@@ -419,7 +437,10 @@ def _lag(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
 
 
 def _near_limits(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
-    """Limits of the cluster and quotas of roles. All members count the same, so the most recent one is enough."""
+    """Findings for limits and role quotas that are nearly reached.
+
+    The counts are replicated, so the report of the most up-to-date member is enough.
+    """
     with_store = [row for row in answering if row.get("lacks") != "store"]
     newest = max(with_store, key=lambda row: row["applied_index"], default=None)
     return [Finding(NOTICE, "cluster", *found) for found in (newest or {}).get("near_limits", ())]
@@ -432,7 +453,7 @@ def is_short_of_space(row: Mapping[str, Any]) -> bool:
 
 
 def _resources(row: Mapping[str, Any]) -> list[Finding]:
-    """What will run out. Members of version 0.1.0 do not report it."""
+    """Findings about one member's disk, quota, certificate, log output and CPU. Version 0.1.0 does not report these."""
     found = []
     free_bytes, days = row.get("disk_free_bytes"), row.get("certificate_days_left")
     used_bytes, quota_bytes = row.get("db_size_in_use_bytes", 0), row.get("quota_bytes", 0)
@@ -477,6 +498,7 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
 
 
 def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
+    """Findings for members that have not reported or have no vote, and for an unsuitable number of voters."""
     found = []
     for member in members:
         name = member.name or member.peer_address
@@ -501,7 +523,8 @@ def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]
             found.append(Finding(NOTICE, name, "has no vote", repair))
     voters = sum(member.voter for member in members)
     if voters < len(members):
-        return found  # the others will probably get their votes
+        # The learners will probably become voters, so the number of voters is not final.
+        return found
     if members and voters % 2 == 0:
         text = f"{voters} voters tolerate the loss of {max(0, (voters - 1) // 2)}, as many as {voters - 1} do"
         found.append(Finding(NOTICE, "cluster", text, "add a member, or remove one"))

@@ -1,11 +1,9 @@
-"""The client's view of the cluster: the addresses of its members, the leader, and which addresses to avoid for a while.
-
-SANS-IO.
+"""The client's view of the cluster: the addresses of its members, the leader, and which addresses to avoid. No I/O.
 
 A member has two kinds of addresses: endpoints that the client was given, and the address that the member advertises.
-They may differ, for example with published container ports. An endpoint whose greeting named the member is preferred to
-the advertised address. An address that failed is tried last for a while, longer each time, but never dropped. retry.py
-decides what a single call does with this.
+They may differ, for example with published container ports. Once a handshake has shown that an endpoint leads to a
+member, that endpoint is preferred to the advertised address. An address that has failed is tried last for a while,
+longer after each failure, but is never dropped. retry.py uses this view to route each call.
 """
 
 from typing import Any, Final, Mapping, NamedTuple, Sequence
@@ -25,10 +23,10 @@ MISMATCH_PENALTY_S: Final = 30.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
-    """ "a:2379,b:2379", or a sequence of such, as addresses in the given order, each once.
+    """Turn "a:2379,b:2379", or a sequence of such strings, into addresses in the given order, without duplicates.
 
     The default port is 2379. IPv6 addresses are in brackets. The prefix https:// selects TLS (client/tls.py). Raises
-    ConfigError that names the wrong part.
+    ConfigError, which names the invalid part.
     """
     addresses = [_normal_address(part.strip()) for part in split_endpoints(endpoints) if part.strip()]
     if not addresses:
@@ -37,7 +35,7 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def split_endpoints(endpoints: str | Sequence[str]) -> list[str]:
-    """The parts between the commas. Raises ConfigError for anything else than text, such as an unset variable."""
+    """Split the endpoints at commas. Raises ConfigError if they are not strings, such as None from an unset variable."""
     given = [endpoints] if isinstance(endpoints, str) else endpoints
     try:
         return [part for endpoint in given for part in endpoint.split(",")]
@@ -85,7 +83,7 @@ def _normal_address(text: str) -> str:
 
 
 class Peer(NamedTuple):
-    """A member as hints and handshakes name it."""
+    """A member as it is described in leader hints and handshakes."""
 
     id: NodeId
     name: str
@@ -93,9 +91,7 @@ class Peer(NamedTuple):
 
 
 def peer_or_none(mapping: Any) -> Peer | None:
-    """The member that a mapping {id, name, address} describes, or None for anything else: it was sent by a member, and
-    may be malformed.
-    """
+    """Parse a mapping {id, name, address} that a member has sent. Returns None if it is malformed."""
     if not isinstance(mapping, Mapping):
         return None
     member_id, name, address = mapping.get("id"), mapping.get("name"), mapping.get("address")
@@ -105,7 +101,7 @@ def peer_or_none(mapping: Any) -> Peer | None:
 
 
 class Handshake(NamedTuple):
-    """What a member's greeting says about itself and the cluster."""
+    """What a member says about itself and the cluster in its answer to HELLO."""
 
     member_id: NodeId
     member_name: str
@@ -150,7 +146,7 @@ class ClusterView:
         self._health: dict[str, _Health] = {}
 
     def learn_from(self, other: "ClusterView") -> None:
-        """Add what another view knows of the cluster and its members. Another thread may be changing that one."""
+        """Add what another view knows of the cluster and its members. Another thread may be changing `other`."""
         self._cluster_id = self._cluster_id or other._cluster_id
         self._cluster_name = self._cluster_name or other._cluster_name
         self.members = other.members.copy() | self.members
@@ -160,16 +156,14 @@ class ClusterView:
             self.leader_id = other.leader_id
 
     def are_members_since(self, version: Version) -> bool:
-        """Whether members have greeted this client, and none of them with a version before this one."""
+        """Whether at least one member has completed a handshake, and all that did have this version or a newer one."""
         known = [read_version(text) for text in self._versions.values()]
         return bool(known) and all(each is not None and each >= version for each in known)
 
-    # What members say.
+    # Updates from handshakes, hints and failures.
 
     def on_handshake(self, address: str, handshake: Handshake) -> None:
-        """Raises ClusterMismatch when this address belongs to another cluster than the one this client already talks
-        to.
-        """
+        """Record a handshake. Raises ClusterMismatch if the client has talked to a different cluster before."""
         if self._cluster_id and handshake.cluster_id and handshake.cluster_id != self._cluster_id:
             raise ClusterMismatch(
                 f"{address} belongs to cluster {handshake.cluster_name!r} ({handshake.cluster_id:x}), "
@@ -178,7 +172,8 @@ class ClusterView:
         self._cluster_id = self._cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name
         self.was_reached = True
-        self._versions = {**self._versions, handshake.member_id: handshake.version}  # other threads may read it
+        # Replace the dict instead of changing it, because other threads may be iterating over it.
+        self._versions = {**self._versions, handshake.member_id: handshake.version}
         self._member_of[address] = handshake.member_id
         self._health.pop(address, None)
         self.on_hint(handshake.leader, handshake.members)
@@ -193,14 +188,14 @@ class ClusterView:
         )
 
     def on_hint(self, leader: Peer | None, members: Sequence[Peer]) -> None:
-        """A member names the leader and the members. No leader: an election runs."""
+        """Record the leader and the members that a member has named. `leader` is None during an election."""
         self.on_members(members)
         if leader is not None and leader.address:
             self.members[leader.id] = leader
         self.leader_id = NO_NODE if leader is None else leader.id
 
     def on_members(self, members: Sequence[Peer]) -> None:
-        """A member names the members, but not the leader."""
+        """Record the members that a member has named, without changing the known leader."""
         if members:
             self.members = {peer.id: peer for peer in members}
 
@@ -213,7 +208,7 @@ class ClusterView:
     def on_unreachable(self, address: str, now: float) -> None:
         """The member did not answer, or its connection was lost: try it last for a while, twice as long each time.
 
-        All calls of a lost connection report this, but it counts once.
+        Every call on a lost connection reports the failure, but it is counted only once.
         """
         health = self._health.setdefault(address, _Health())
         self._forget_leader_at(address)
@@ -275,7 +270,7 @@ class ClusterView:
 
 
 def hint_of(error: RaftKVError) -> tuple[Peer | None, list[Peer]]:
-    """The leader and the members that an error names. It was sent by a member, and may be malformed."""
+    """The leader and the members that a member has named in an error. Malformed entries are ignored."""
     members = error.details.get("members")
     peers = [peer_or_none(member) for member in members] if isinstance(members, list) else []
     leader: Any = error.details.get("leader")

@@ -1,41 +1,48 @@
-"""When leases are renewed, and when they count as at risk or lost; for both clients. SANS-IO: time is an argument.
+"""Decides when leases are renewed, and when they are at risk or lost. Both clients use it. Time is an argument; no I/O.
 
-All times are readings of the client's own clock, `lease_clock`, in seconds. A lease is certain to live for its TTL from
-*before* the request that granted or renewed it was sent, because the cluster starts counting later. A renewal is
-planned at about two thirds of the TTL before that end, with jitter, so that the renewals of many clients spread
-(dynamo#4363). When half of the TTL has passed, the lease is at risk: a renewal is overdue. At its end it is lost,
-whatever the cluster answers later, because its keys may belong to another client by then.
+All times are readings of the client's own clock, `lease_clock`, in seconds. A lease is certain to live for its TTL
+from *before* the request that granted or renewed it was sent, because the cluster starts counting later. A renewal is
+planned when about two thirds of the TTL are left, with jitter to spread the renewals of many clients (dynamo#4363).
+When half of the TTL has passed, the renewal is overdue and the lease is at risk. When all of it has passed, the lease
+is lost, whatever the cluster answers later, because its keys may belong to another client by then.
 """
 
 from heapq import heappop, heappush
 from itertools import count
 from typing import Callable, Final, Iterable, Protocol, Sequence, TypeAlias
 
-RENEW_BEFORE_END_MIN: Final = 0.62  # of the TTL
+# The next three are the shares of the TTL that are left when a lease is renewed, and when it becomes at risk.
+RENEW_BEFORE_END_MIN: Final = 0.62
 RENEW_BEFORE_END_MAX: Final = 0.72
 AT_RISK_BEFORE_END: Final = 0.5
-TOGETHER: Final = 0.05  # of the TTL: a request also renews leases that are due within this time
+TOGETHER: Final = 0.05
+"""To batch renewals, a request also renews the leases that are due within this share of their TTL."""
 LEASES_PER_REQUEST: Final = 1000
-READY_MAX: Final = 4 * LEASES_PER_REQUEST  # chosen at a time, so that many leases do not hold the caller's loop
+READY_MAX: Final = 4 * LEASES_PER_REQUEST
+"""At most this many leases are selected for renewal at a time, so that the selection does not block the caller's loop.
+"""
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 1.0
 REQUEST_S_MIN: Final = 0.05
 LOOK_S: Final = 1.0
-"""How often a client with leases looks at its clock: timers stand still while the machine is suspended."""
+"""How often a client with leases polls its clock. It has to, because timers stop while the machine is suspended."""
 NEVER: Final = float("inf")
 
 
 class SharedTimes(Protocol):
-    """The times of one lease, shared with a second renewer: the lease process. No method waits."""
+    """The expiry times of one lease, shared with the lease process, which is a second renewer. No method blocks."""
 
     def publish(self, valid_until: float) -> None:
-        """This process has renewed the lease."""
+        """Tell the lease process that this process has renewed the lease."""
 
     def valid_until(self) -> float | None:
-        """By the other's last renewal; 0 without one. None: the cluster has told it that the lease does not exist."""
+        """The expiry according to the last renewal by the lease process, or 0 if it has made none.
+
+        None means that the cluster has told the lease process that the lease does not exist.
+        """
 
     def withdraw(self) -> None:
-        """The other must neither renew nor revoke the lease any more."""
+        """Tell the lease process to neither renew nor revoke the lease any more."""
 
 
 class Renewal:
@@ -68,9 +75,9 @@ class Renewal:
     ) -> None:
         self.lease_id = lease_id
         self.shared = shared
-        """Other clients keep it alive, too, so this one must not revoke it."""
+        """Whether other clients also keep the lease alive, so that this client must not revoke it."""
         self.released = False
-        """Its block has ended: it is not renewed any more, and forgotten when something would be due for it."""
+        """Whether the lease's block has ended. The schedule then stops renewing it, and removes it lazily."""
         self.in_flight = False
         self.at_risk = False
         self.lost = False
@@ -89,7 +96,7 @@ class Renewal:
 
     @property
     def ends_at(self) -> float:
-        """As `valid_until`, with what the lease process has done since the last `update`. Any thread may read it."""
+        """Like `valid_until`, but including renewals by the lease process since the last `update`. Thread-safe."""
         times = self.shared_times
         if times is None:
             return self.valid_until
@@ -99,7 +106,8 @@ class Renewal:
     def renewed(self, sent_at: float, ttl_s: float) -> None:
         """The cluster renewed the lease, at some moment after `sent_at`."""
         if self.lost:
-            return  # it was reported lost
+            # The holder was told that the lease is lost, and that is final.
+            return
         self.ttl_s = ttl_s
         self.valid_until = max(self.valid_until, sent_at + ttl_s)
         if (times := self.shared_times) is not None:
@@ -124,19 +132,17 @@ class Renewal:
             self.on_change()
 
     def stop_sharing(self) -> None:
-        """Take the lease from the lease process, and keep the time that it has gained. Any thread may call it."""
+        """Withdraw the lease from the lease process, but keep the time that its renewals have gained. Thread-safe."""
         if (times := self.shared_times) is not None:
             times.withdraw()
             self.valid_until = self.ends_at
             self.shared_times = None
 
     def is_over(self, now: float) -> bool:
-        """Whether the lease has expired, or may have, even if `update` has not run since.
-
-        Once it says so, it always does.
-        """
+        """Whether the lease has expired or may have, even if `update` has not run since. Once True, it stays True."""
         if now >= (self.valid_until if self.shared_times is None else self.ends_at):
-            self._was_over = True  # other threads ask, too, while the one that renews may take an answer for timely
+            # Remember the result: another thread may see the expiry just as the renewing thread accepts an answer.
+            self._was_over = True
         return self._was_over
 
     def is_at_risk(self, now: float) -> bool:
@@ -154,29 +160,30 @@ class Renewal:
 
     @property
     def change_at(self) -> float:
-        """The next time at which it is at risk or lost; NEVER once it is lost."""
+        """The time at which the lease next becomes at risk or lost. NEVER once it is lost."""
         if self.lost:
             return NEVER
         return self.valid_until if self.at_risk else self.valid_until - AT_RISK_BEFORE_END * self.ttl_s
 
     @property
     def next_at(self) -> float:
-        """The next time at which it has to be renewed or updated; NEVER once it is lost."""
+        """The time at which the lease next has to be renewed or updated. NEVER once it is lost."""
         return self.change_at if self.in_flight or self.lost else min(self.renew_at, self.change_at)
 
 
 class RenewalSchedule:
     """The leases that one client keeps alive.
 
-    They are in heaps by the times at which something is due, so that the cost does not grow with their number. A heap
-    entry whose time is not that of its lease any more is ignored.
+    They are kept in heaps, ordered by due time, so that no step has to scan all leases. Heap entries are not removed
+    when a lease's time changes; an entry whose time no longer matches its lease is skipped.
     """
 
     __slots__ = ("_changes", "_entries", "_planned", "_ready", "_renewals")
 
     def __init__(self) -> None:
         self._renewals: dict[int, Renewal] = {}
-        self._entries = count()  # their numbers keep the heaps from comparing leases
+        # A tie-breaker in heap entries, so that Renewal objects are never compared.
+        self._entries = count()
         self._changes: list[_Entry] = []  # by the time at which a lease is at risk or lost
         self._planned: dict[float, list[_Entry]] = {}  # by `renew_at`, one heap for each TTL
         self._ready: list[Renewal] = []  # for the next requests, the most urgent last
@@ -238,9 +245,10 @@ class RenewalSchedule:
         return due
 
     def request_timeout_s(self, due: Iterable[Renewal], now: float, timeout_max_s: float) -> float:
-        """The timeout of a request: until the first of its leases is at risk or lost.
+        """The timeout for a renewal request, which ends when the first of its leases becomes at risk or lost.
 
-        Other leases wait for it, so they limit it, too. They leave it LOOK_S, which a new connection may need.
+        Other leases have to wait for this request, so their times limit it as well, but not to less than LOOK_S, which
+        a new connection may need.
         """
         changes_at = min(r.valid_until if r.at_risk or now >= r.risk_at else r.risk_at for r in due)
         if (first := self._first_change()) and first[0] > now:
@@ -248,7 +256,7 @@ class RenewalSchedule:
         return max(REQUEST_S_MIN, min(timeout_max_s, changes_at - now))
 
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:
-        """The cluster has answered with the TTL of each lease; 0: it does not exist."""
+        """Record the answer to a renewal request. It has the TTL of each lease, or 0 for a lease that does not exist."""
         for renewal, ttl_ms in zip(due, ttls_ms, strict=True):
             renewal.in_flight = False
             if ttl_ms:

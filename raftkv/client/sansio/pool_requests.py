@@ -27,12 +27,12 @@ Demands = dict[str, dict[str, int]]
 
 
 def configure(pool: str, changes: Mapping[str, Any], *, create: bool, replace: bool) -> Command:
-    """Creates a pool, or changes the entries that `changes` name (wire/pool_changes.py). Times are milliseconds."""
+    """Creates a pool, or changes the entries named in `changes` (wire/pool_changes.py). Times are in milliseconds."""
     return [POOL_CONFIGURE, 0, pool, (CREATE if create else 0) | (REPLACE if replace else 0), changes]
 
 
 def set_pool(pool: str, settings: Mapping[str, Any], machines: Mapping[str, Any] | None, *, create: bool) -> Command:
-    """For members before 0.3.2: creates a pool, or replaces settings. `machines` None leaves the machines alone."""
+    """Creates a pool or replaces its settings, on members before 0.3.2. If `machines` is None, they stay unchanged."""
     flags = CREATE if create else 0
     if machines is None:
         return [POOL_SET, 0, pool, flags, settings]

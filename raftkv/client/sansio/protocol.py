@@ -1,8 +1,9 @@
-"""The protocol state of one connection, for both clients: requests become bytes, and bytes become answers. SANS-IO.
+"""The protocol state of one connection, for both clients: requests become bytes, and bytes become answers. No I/O.
 
-A connection starts with the preface and a HELLO. Requests are numbered here; the driver keeps the table of calls by
-these ids. When the session's acknowledgement has changed, it is sent in front of the next writes. Data that is not of
-this protocol sets `broken`; the answers before it still count.
+A connection starts with a handshake: the client sends the preface and HELLO, and the member's answer is its
+"greeting". Requests get their ids here, and the code that owns the socket matches answers to calls by these ids. When
+the session's acknowledgement has changed, it is sent before the next writes. Data that violates the protocol sets
+`broken`; the answers received before it remain valid.
 """
 
 from typing import Any, Final
@@ -30,9 +31,9 @@ ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 HELLO_ID: Final = 1
 LOGIN_ID: Final = 2
 READ_BYTES: Final = 64 * 1024
-"""glibc maps a buffer of 128 KiB or more from the kernel for each read, which takes three system calls."""
+"""The size of a socket read. From 128 KiB on, glibc would map a new buffer for each read, with three system calls."""
 LOGIN_TIMEOUT_S: Final = 10.0
-"""Verifying a password takes long, and may wait for other logins."""
+"""This is long because verifying a password is slow, and may have to wait for other logins."""
 TIMEOUT_MS_MAX: Final = 2**31 - 1
 
 
@@ -68,7 +69,7 @@ class ClientProtocol:
     ) -> None:
         self.session = session
         self.greeted_by = set() if greeted_by is None else greeted_by
-        """The endpoints that have greeted any connection of this client."""
+        """The endpoints that have completed a handshake on any connection of this client."""
         self.handshake: Handshake | None = None
         self.broken: RaftKVError | None = None
         """Why this connection can no longer be used."""
@@ -97,7 +98,8 @@ class ClientProtocol:
     def request(self, command: Command, timeout_s: float) -> tuple[int, bytes]:
         """Number and encode a request. Raises KeyTooLarge, ValueTooLarge or RequestTooLarge before anything is sent.
 
-        A member closes the connection, with all its requests, when a frame exceeds its limit.
+        The size is checked here because a member answers an oversized frame by closing the connection, which would
+        fail all other requests on it.
         """
         assert self.handshake is not None, "requests follow the greeting"
         request_id = self.last_id + 1
@@ -108,7 +110,7 @@ class ClientProtocol:
         return request_id, frame
 
     def may_fit_now(self, command: Command) -> bool:
-        """Whether a request that is too large by the greeting may fit a limit that was raised since."""
+        """Whether a request that exceeds the limit from the handshake could fit if the limit has been raised since."""
         return self.handshake is not None and len(self.pack(command)) < self.handshake.request_bytes_ceiling
 
     def forward(self, command: Command, session: ClientSession | None) -> Command:
@@ -160,7 +162,7 @@ class ClientProtocol:
         return messages
 
     def take_reply(self) -> bytes:
-        """The login, which is sent after the member's greeting. Empty when there is nothing to send."""
+        """Return, once, the login request that has to follow the member's greeting. Empty if there is nothing to send."""
         reply, self._reply = self._reply, b""
         return reply
 
@@ -176,10 +178,10 @@ class ClientProtocol:
         return messages
 
     def refuse(self, message: Any) -> None:
-        """The connection cannot be used after this message.
+        """Set `broken` because of a message that is not the answer to a request.
 
-        A member that cannot read a request answers with id 0 and closes the connection. Anything else is not of this
-        protocol.
+        A member that cannot parse a request sends an error with id 0 and closes the connection. Any other such message
+        violates the protocol.
         """
         if type(message) is list and len(message) == 2 and message[0] == 0 and type(message[1]) is list and message[1]:
             self.broken = failure_of(message[1])
@@ -189,10 +191,11 @@ class ClientProtocol:
             )
 
     def _on_logged_in(self, request_id: int, answer: Answer) -> bool:
-        """A member without authentication refuses the login, and serves the connection without one.
+        """Handle the answer to the login, and return whether the connection can be used.
 
-        So does a member without a store, which has no users: it still tells its status. Once it has a store, it answers
-        `user_empty`, and the client logs in on a new connection.
+        Two refusals are harmless. A member without authentication serves the connection without a login. A member
+        without a store has no users, but still reports its status; once it has a store, it answers `user_empty`, and
+        the client logs in on a new connection.
         """
         if request_id != LOGIN_ID:
             self.broken = self.broken or ProtocolError("the member answered before the login was complete")
@@ -206,7 +209,7 @@ class ClientProtocol:
         return True
 
     def _on_greeted(self, request_id: int, answer: Answer) -> bool:
-        """Whether the greeting is accepted."""
+        """Handle the answer to HELLO, and return whether it is accepted."""
         if self.broken is not None and answer[0] == OK:
             return False
         if request_id != HELLO_ID:
@@ -224,7 +227,8 @@ class ClientProtocol:
                 self.request_bytes_max = handshake.request_bytes_max
                 if self._login is None:
                     self.handshake = handshake
-                else:  # only now: the password must not be sent to a server of another cluster
+                # Log in only after the check, so that the password is never sent to a different cluster.
+                else:
                     self._greeted = handshake
                     self._reply = bytes(
                         self.pack((LOGIN_ID, timeout_ms(LOGIN_TIMEOUT_S), [AUTHENTICATE, *self._login]))
@@ -260,7 +264,7 @@ def timeout_ms(timeout_s: float) -> int:
 
 
 def parse_handshake(mapping: Any) -> Handshake:
-    """Raises KeyError, TypeError or ValueError for a malformed greeting. The caller adds the address."""
+    """Parse a member's greeting. Raises KeyError, TypeError or ValueError if it is malformed."""
     limits = mapping.get("limits") or {}
     request_bytes_max = int(limits.get("request_bytes_max", ANSWER_BYTES_MAX))
     peers = [peer_or_none(member) for member in mapping.get("members") or ()]
@@ -281,7 +285,7 @@ def parse_handshake(mapping: Any) -> Handshake:
 
 
 def failure_of(answer: Answer) -> RaftKVError:
-    """The error that a failure answer carries; ProtocolError when it is not even a failure."""
+    """The error that a failure answer carries, or ProtocolError if the answer is not a well-formed failure."""
     try:
         if answer[0] != FAILED:
             raise ValueError(f"status {answer[0]!r}")

@@ -1,7 +1,7 @@
-"""The client's verbs as commands: pure functions from arguments to the flat lists of wire/commands.py.
+"""Builds the commands of the client's verbs: pure functions from arguments to the flat lists of wire/commands.py.
 
-The sequence of a write is 0 here; the session sets it when the write is opened. Pager turns the answer for one page of
-a range into the request for the next one.
+A write has the sequence number 0 here; the session fills it in when the write is opened. Pager turns the answer for
+one page of a range into the request for the next page.
 """
 
 from operator import index
@@ -67,7 +67,7 @@ class HasLeaseId(Protocol):
 
 
 class LiveLease(HasLeaseId, Protocol):
-    """A lease that somebody keeps alive, as `lease` returns it: what recipes take."""
+    """A lease that is being kept alive, as `lease` returns it. Recipes accept it as their `lease` argument."""
 
     @property
     def valid_for(self) -> float: ...
@@ -100,9 +100,8 @@ _WAIT_CONDITIONS: Final[dict[str, int]] = {
 }
 
 PAGE_KEYS: Final = 1000
-DEFRAGMENT_TIMEOUT_S: Final = (
-    3600.0  # gigabytes are copied; a member that does not answer pings is given up much earlier
-)
+DEFRAGMENT_TIMEOUT_S: Final = 3600.0
+"""Long enough to copy gigabytes. The client gives up much earlier on a member that stops answering pings."""
 LEASE_TTL_S_MAX: Final = 9_000_000_000  # etcd's bound
 
 
@@ -130,9 +129,9 @@ def check_number(seconds: float | None, name: str = "timeout") -> None:
 
 
 def as_integer(number: Any, name: str) -> int:
-    """This argument as an int, also if it is one of numpy, or 4.0.
+    """Convert an argument to int. Integers of numpy and whole floats such as 4.0 are accepted.
 
-    Raises TypeError for no number, and InvalidRequest for 4.5.
+    Raises TypeError if it is not a number, and InvalidRequest for a float such as 4.5.
     """
     try:
         return index(number)
@@ -146,7 +145,7 @@ def as_integer(number: Any, name: str) -> int:
 
 
 def renamed_argument(name: str, value: T, old_name: str, old_value: T) -> T:
-    """An argument that programs may also give under its older name. Raises InvalidRequest when both are given."""
+    """The value of an argument that also has an older name. Raises InvalidRequest if both names are used."""
     if old_value in (None, ""):
         return value
     if value not in (None, ""):
@@ -177,7 +176,7 @@ def delete(key: Bytes, range_end: Bytes = b"", prev_kv: bool = False) -> Command
 
 
 def check_prefix(prefix: Bytes) -> None:
-    """Raise InvalidRequest if all keys would be deleted: a variable may be empty by mistake."""
+    """Raise InvalidRequest for an empty prefix, which would delete all keys and is usually a mistake."""
     if not as_bytes(prefix):
         raise InvalidRequest('the prefix is empty: to delete all keys, use delete_range(b"\\0", b"\\0")')
 
@@ -193,7 +192,10 @@ def append(key: Bytes, value: Bytes, lease: LeaseId = 0) -> Command:
 
 
 def lease_grant(ttl: float, lease_id: int = 0) -> Command:
-    """`ttl` in seconds. Raises InvalidRequest or LeaseTtlTooLarge."""
+    """The command that grants a lease. `ttl` is in seconds, and is rounded up to milliseconds.
+
+    Raises InvalidRequest or LeaseTtlTooLarge.
+    """
     check_number(ttl, "ttl")
     if ttl <= 0:
         raise InvalidRequest(f"the TTL of a lease must be a number of seconds above 0, not {ttl!r}")
@@ -227,17 +229,17 @@ def as_lease_id(lease: LeaseId) -> int:
 
 
 def draw_lease_id() -> int:
-    """A random id of 62 bits. Those of sessions on etcd (client/etcd/idempotency.py) are larger."""
+    """A random lease id of 62 bits. Larger ids are left for the sessions of the etcd engine (etcd/idempotency.py)."""
     return 1 + (int.from_bytes(urandom(8), "little") >> 2)
 
 
 def draw() -> float:
-    """A random number in [0, 1). From the system, because importing `random` takes 3 ms."""
+    """A random number in [0, 1). It comes from the operating system, because importing `random` takes 3 ms."""
     return int.from_bytes(urandom(4), "little") / 2**32
 
 
 def guarded(guards: Sequence[tuple[bytes, Revision]], command: Command) -> Command:
-    """The write is done only if each of these keys exists with this create_revision."""
+    """Wrap a write so that it is applied only if each guard key exists with the given create revision."""
     return [GUARDED, 0, [list(guard) for guard in guards], command]
 
 
@@ -262,7 +264,7 @@ def compact(revision: Revision) -> Command:
 
 
 def compare_and_set(key: Bytes, expected: Bytes | None, value: Bytes) -> Command:
-    """`expected` None: only if the key does not exist."""
+    """The transaction for `compare_and_set`. If `expected` is None, the key must not exist."""
     name = as_bytes(key)
     if expected is None:
         compare = [EQUAL, COMPARE_VERSION, name, 0, b""]
@@ -351,7 +353,7 @@ def wait(keys: Sequence[Bytes], until: Until, any_of_them: bool, after: Revision
 
 
 def wait_values(prefix: bytes, joined_names: bytes) -> Command:
-    """Waits until a key exists for each name below `prefix`. The names have a zero byte between them."""
+    """The command that waits until a key exists below `prefix` for each name. Zero bytes separate the names."""
     return [WAIT_VALUES, prefix, joined_names]
 
 
@@ -368,7 +370,7 @@ def change_members(
     remove: Sequence[str] = (),
     force: bool = False,
 ) -> Command:
-    """`add` holds (name, peer address, learner)."""
+    """The command for one membership change. Each item of `add` is (name, peer address, whether it is a learner)."""
     for names in (promote, demote, remove):
         if isinstance(names, str):
             raise TypeError("members must be a sequence of names")

@@ -1,12 +1,12 @@
-"""Decides where the attempts of one call go, how long they may take, and with which error the call ends. SANS-IO.
+"""Decides where the attempts of one call go, how long they may take, and with which error the call ends. No I/O.
 
-A dispatcher reports what becomes of an attempt to `on_*` methods, with the time. Each returns the next Decision: Send,
-ExtendAttempt, Wait or Stop. Both clients and the simulator run this code. The rules:
-- A leader hint or `no_quorum` is followed in the next round trip. During an election the call waits 10 to 50 ms.
-- A member that does not answer is left after one attempt's time.
-- An uncertain write, one that was sent and not answered, is repeated only under a session (dissertation 6.3). Otherwise
-  it ends as OutcomeUnknown.
-- A call without a timeout of its own may take longer while the cluster is just starting (`awaits_start`).
+A dispatcher reports the outcome of each attempt to an `on_*` method, with the current time, and gets the next
+Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run this code. The rules:
+- After a leader hint or `no_quorum`, the next attempt follows at once. During an election the call waits 10 to 50 ms.
+- If a member does not answer within the attempt timeout, the call moves on to another member.
+- A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
+  otherwise ends with OutcomeUnknown.
+- A call without an explicit timeout is extended while the cluster is starting (`awaits_start`).
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
 """
 
@@ -40,7 +40,7 @@ READ: Final = 0
 STALE_READ: Final = 1
 """A read that any member answers from its own state."""
 LONG_READ: Final = 2
-"""A read that may take all the time of its call: a member that answers pings is not left."""
+"""A read that may take the whole timeout of its call. The call stays with a member that answers pings."""
 WRITE: Final = 3
 """A write under a session: repeated until its outcome is known."""
 LEADER_READ: Final = 4
@@ -58,9 +58,7 @@ REFUSED_LOGINS: Final = frozenset({"auth_failed", "no_password_user"})
 
 
 class Send(NamedTuple):
-    """Send the command to this address; an answer is due until `attempt_deadline`, a connection until
-    `connect_deadline`.
-    """
+    """Send the command to this address. Connect by `connect_deadline`, and expect the answer by `attempt_deadline`."""
 
     address: str
     forward: bool
@@ -90,8 +88,8 @@ class Stop(NamedTuple):
 Decision: TypeAlias = Send | Wait | ExtendAttempt | Stop
 
 
-# Refusals that hold for all attempts of a write. They follow from the request itself, or from applying it, and a
-# repeated write gets the same answer as the first attempt.
+# These refusals prove that no attempt of a write was applied. They follow from the request itself or from applying it,
+# and a retried write gets the same answer as its first attempt.
 _CERTAIN: Final = (InvalidRequest, KeyNotFound, LeaseNotFound, NotANumber, Compacted, FutureRevision)
 
 
@@ -101,10 +99,10 @@ def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
 
 
 def no_greeting_error(reason: BaseException | None, is_encrypted: bool, has_greeted: bool = False) -> RaftKVError:
-    """A connection broke before the member's greeting.
+    """The error for a connection that broke before the member answered the handshake.
 
-    A port that requires TLS or a client certificate closes it without an answer. `has_greeted`: this endpoint has
-    greeted this client before.
+    That is how a port behaves that requires TLS or a client certificate, so the message suggests these causes. TLS is
+    not suggested if `has_greeted` says that a handshake with this endpoint has succeeded before.
     """
     if reason is not None and not (is_encrypted and isinstance(reason, ConnectionError)):
         return connection_lost_error(reason)  # with TLS, writing to the closed connection can fail first
@@ -120,7 +118,7 @@ def connect_error(reason: BaseException | str) -> RaftKVError:
 
 
 def no_answer_error(is_alive: bool) -> RaftKVError:
-    """An attempt's deadline passed. `is_alive`: the member has sent something else meanwhile."""
+    """The error for an attempt that timed out. `is_alive` says whether the member has sent anything else meanwhile."""
     return Unreachable("connected, but no answer in time" if is_alive else "no answer in time")
 
 
@@ -190,7 +188,8 @@ def timeout_error(
 
 
 def _short(error: RaftKVError) -> str:
-    if "user" in error.details:  # the user has reached a share, and the member itself may be idle
+    # The user has reached its share of a limit. "overloaded" would mislead, because the member may be idle.
+    if "user" in error.details:
         return error.message
     return _WORDS.get(error.code) or error.message
 
@@ -218,16 +217,17 @@ def _reason(reason: BaseException | str) -> str:
     if (said := getattr(reason, "verify_message", "")) or type(reason).__module__ == "ssl":
         return f"no TLS: {(said or _without_numbers(text)).lower()}"
     if isinstance(reason, OSError):
-        # asyncio adds a prefix, and joins the errors of all addresses of a name ("Multiple exceptions: [Errno 111]
-        # ...").
+        # Take the first error number from the text. asyncio adds a prefix, and joins the errors of all addresses of a
+        # host name, as in "Multiple exceptions: [Errno 111] ...".
         number = text.partition("[Errno ")[2].partition("]")[0]
         return os.strerror(int(number)).lower() if number.isdecimal() else (reason.strerror or text).lower()
     return text
 
 
 def _without_numbers(text: str) -> str:
-    """The readable part of OpenSSL's text: "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)" is "wrong
-    version number".
+    """The readable part of an OpenSSL error.
+
+    For "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)", that is "wrong version number".
     """
     words = text.rpartition("] ")[2].partition(" (_ssl.c")[0]
     return "connection closed during the handshake" if words.lower().startswith("eof occurred") else words
@@ -256,20 +256,21 @@ def limit_attempt_s(attempt_timeout_s: float, kind: int, timeout_s: float) -> fl
 
 
 def is_starting_here(address: str, error: RaftKVError) -> bool:
-    """Whether a port of this machine is open, but not served yet: `raftkv dev` opens the ports first."""
+    """Whether a local port has timed out, as it does while `raftkv dev` has opened its ports but does not serve yet."""
     return address.startswith(("127.", "localhost:", "[::1]:")) and error.message == _reason(TimeoutError())
 
 
 def had_no_leader(error: RaftKVError) -> bool:
-    """Whether the member belongs to a cluster without a first leader, who records the members."""
+    """Whether the error comes from a cluster that has never had a leader. The first leader records the members."""
     return error.code in ("no_quorum", "not_leader") and error.details.get("members") == []
 
 
 class Retry:
-    """The state of one call. `draw` gives the jitter: a number in [0, 1).
+    """The retry state of one call.
 
-    `awaits_start`: the deadline moves while the cluster is just starting. From its start the call has the given time.
-    `listener` is called for each attempt after the first.
+    `draw` returns a random number in [0, 1) for jitter. `listener` is called for each attempt after the first. With
+    `awaits_start`, the deadline is extended up to START_S_MAX while the cluster is starting; once the cluster has
+    started, the call has at most its normal timeout left.
     """
 
     __slots__ = (
@@ -347,11 +348,12 @@ class Retry:
         self._session = session
 
     def on_connected(self, now: float) -> Decision:
-        """The connection is open and greeted. A write goes on to the leader if the greeting named another member."""
+        """The handshake is complete. A request for the leader is redirected if the handshake named another leader."""
         current = self._current_attempt()
         self.reached = True
         if now >= self.deadline:
-            return self._expired(now)  # the greeting and the deadline came together
+            # The handshake completed just as the deadline passed.
+            return self._expired(now)
         leader_id = self._cluster_view.leader_id
         if leader_id != NO_NODE:
             self._note_start(now)
@@ -365,7 +367,7 @@ class Retry:
         return self._send(now, current.address, current.forward)
 
     def on_unreachable(self, now: float, error: RaftKVError) -> Decision:
-        """There was no connection or no greeting; the command was not sent."""
+        """The connection or its handshake failed, so the command was not sent."""
         address = self._current_attempt().address
         if isinstance(error, ClusterMismatch):
             return self._on_mismatch(now, address, error)
@@ -387,9 +389,9 @@ class Retry:
         return self._after_uncertain(now, error)
 
     def on_silence(self, now: float, *, is_alive: bool) -> Decision:
-        """The attempt's deadline passed.
+        """The attempt's deadline has passed.
 
-        `is_alive`: the member sent something else recently, so it works and the request is slow.
+        `is_alive` says that the member has sent something else recently, so it is working and only the request is slow.
         """
         current = self._current_attempt()
         self.reached = True
@@ -431,15 +433,16 @@ class Retry:
         return self._send(now, current.address, current.forward)
 
     def on_outdated_limits(self, now: float) -> Decision:
-        """The request was not sent, because it exceeds a limit of a greeting that is older than the call.
+        """The request was not sent, because it exceeds a size limit from a handshake that is older than the call.
 
-        Repeat the attempt on a new connection, whose greeting has the current limits.
+        The limit may have been raised since, so repeat the attempt on a new connection, which learns the current
+        limits.
         """
         current = self._current_attempt()
         return self._expired(now) if now >= self.deadline else self._send(now, current.address, current.forward)
 
     def on_wait_over(self, now: float) -> Decision:
-        """The time of a Wait has come."""
+        """The pause that a Wait asked for is over."""
         self._hops = 0
         return self._next_attempt(now)
 
@@ -459,13 +462,13 @@ class Retry:
         self._cluster_view.on_hint(leader, members)
         if leader is None:
             return self._after_uncertain(now, error) if error.may_have_happened else self._back_off(now)
-        # The newest hint counts, also when that member was asked before.
+        # Follow the newest hint, even if this call has already asked that member.
         self._visited.difference_update(self._cluster_view.addresses_of(leader.id))
         self._visited.add(self._current_attempt().address)
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
 
     def _on_unable(self, now: float, error: RaftKVError) -> Decision:
-        """no_quorum, shutting_down: ask another member at once."""
+        """The member cannot serve (no_quorum, shutting_down, unreachable): ask another member at once."""
         address = self._current_attempt().address
         leader, members = hint_of(error)
         self._cluster_view.on_members(members)
@@ -475,7 +478,7 @@ class Retry:
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
 
     def _on_busy(self, now: float, error: RaftKVError) -> Decision:
-        """overloaded, membership_busy: nothing was done; wait and try again."""
+        """The member is busy (overloaded, membership_busy) and has done nothing: back off and try again."""
         self._visited.discard(self._current_attempt().address)
         return self._back_off(now)
 
@@ -506,7 +509,7 @@ class Retry:
     # Decisions.
 
     def _note_start(self, now: float) -> None:
-        """The cluster has had a leader."""
+        """The cluster has started, so stop extending the deadline."""
         if self._awaits_start:
             self._awaits_start = False
             self.deadline = min(self.deadline, now + self._timeout_s)
@@ -517,6 +520,7 @@ class Retry:
         return refused if refused is not None else self._next_attempt(now)
 
     def _uncertain_refusal(self, now: float, error: RaftKVError) -> Stop | None:
+        """Mark a write as uncertain. Returns Stop if it cannot be retried safely, and None if the call may go on."""
         if not self._is_write:
             return None
         self.uncertain = True
@@ -535,7 +539,8 @@ class Retry:
         hops_max = 2 * (len(cluster_view.endpoints) + len(cluster_view.members)) + 2
         self._hops += 1
         if self._hops > hops_max:
-            return self._back_off(now)  # two members name each other as the leader
+            # Too many redirects without a pause: two members probably name each other as the leader.
+            return self._back_off(now)
         target = self._leader_target(now) or self._any_target(now)
         if target is None:
             self._visited.clear()
@@ -546,9 +551,9 @@ class Retry:
         return self._send(now, *target)
 
     def _leader_target(self, now: float) -> tuple[str, bool] | None:
-        """The leader, or a member that may reach it.
+        """The address of the leader or of a member that may reach it, and whether that member has to forward.
 
-        None when no leader is known, or when this round has tried all of them.
+        Returns None if no leader is known, if the call does not need it, or if this round has tried all such addresses.
         """
         cluster_view = self._cluster_view
         leader_id = cluster_view.leader_id
@@ -559,6 +564,7 @@ class Retry:
                 return address, False
         if self._kind not in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION):
             return None
+        # An endpoint that has not been tried yet may lead to the leader, which is better than forwarding.
         for address in cluster_view.unknown_endpoints(now):
             if address not in self._visited:
                 return address, False
@@ -587,7 +593,7 @@ class Retry:
         self._visited.add(address + " forward" if forward else address)
         attempt_deadline = min(self.deadline, now + self._attempt_timeout_s)
         if self._kind in (WRITE_WITHOUT_SESSION, CONTROL):
-            # It cannot be sent to another member when this one does not answer.
+            # Such a request cannot be retried on another member after a silence, so the attempt gets all of the time.
             attempt_deadline = self.deadline
         connect_deadline = min(self.deadline, now + self._attempt_timeout_s / 2)
         self.current = Send(address, forward, connect_deadline, attempt_deadline)
@@ -628,7 +634,7 @@ class Retry:
         self._errors[address] = error
 
     def _log_retry(self, now: float, address: str) -> None:
-        """Before the next attempt, at `address`."""
+        """Report to the listener and the debug log that the next attempt goes to `address`."""
         last = self._current_attempt().address
         error = self._errors.get(last)
         if self._listener is not None:
@@ -657,7 +663,7 @@ _REACTIONS: Final[dict[str, Callable[[Retry, float, RaftKVError], Decision]]] = 
 
 
 SILENT_ATTEMPTS_MAX: Final = 5
-"""For a LONG_READ: a member may be stalled for some seconds without having failed."""
+"""How many attempt timeouts of silence end a pinned LONG_READ. A member may stall for seconds without having failed."""
 
 
 class PinnedRetry(Retry):
@@ -689,7 +695,7 @@ class PinnedRetry(Retry):
         return self.current
 
     def on_silence(self, now: float, *, is_alive: bool) -> Decision:
-        """A member may be silent during a long operation. Asking again would start the operation from the beginning."""
+        """Tolerate some silence during a long operation, because asking again would restart the operation."""
         self._silences = 0 if is_alive else self._silences + 1
         return super().on_silence(
             now, is_alive=is_alive or (self._kind == LONG_READ and self._silences < SILENT_ATTEMPTS_MAX)

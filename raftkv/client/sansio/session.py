@@ -1,10 +1,9 @@
-"""The client's part of exactly-once writes: session ids, sequences, the window, and acknowledgements (dissertation
-6.3). SANS-IO.
+"""The client's side of exactly-once writes: sessions, sequence numbers and acknowledgements (dissertation 6.3). No I/O.
 
-A write gets the next sequence when it is opened, and keeps it over all its attempts. It is finished when it has an
-answer, or will not be sent again. The next group of writes acknowledges everything below the lowest unfinished
-sequence. A session registers itself with its first writes, and only once. When the cluster no longer knows it, the
-outcome of its unfinished writes is unknown, so they end, and later writes use a new session.
+A write gets the next sequence number when it is opened, and keeps it for all attempts. It is finished when it has an
+answer or will not be sent again. The next group of writes acknowledges everything below the lowest unfinished number.
+A session is registered with its first writes, and only once. If the cluster has forgotten the session, its unfinished
+writes fail with an unknown outcome, and later writes use a new session.
 """
 
 from os import urandom
@@ -47,7 +46,7 @@ class ClientSession:
         self._used_at = 0.0
         self._opened_at = 0.0
         self.next_sequence = 1
-        """The lowest sequence that no write has."""
+        """The sequence number for the next write."""
         self._finished: set[int] = set()
 
     @property
@@ -56,16 +55,16 @@ class ClientSession:
         return self.next_sequence - self.ack_below - len(self._finished)
 
     def open(self, now: float) -> int:
-        """The sequence of a new write, or 0 when it has to wait for room or for a new session.
+        """Return the sequence number for a new write, or 0 if the write must wait for room or for a new session.
 
-        The cluster keeps the answers of one window of writes only. A session that was idle for half its time to live is
-        replaced: the cluster may drop it soon, and without unfinished writes a new one costs nothing.
+        The cluster keeps the answers of only `window` writes. A session that was idle for half of its TTL has to be
+        replaced: the cluster may drop it soon, and without unfinished writes a new session costs nothing.
         """
         if self.next_sequence - self.ack_below >= self.window or (
             now > self._used_at + self.ttl_s / 2 and self.is_stale(now)
         ):
             return 0
-        # In two adjacent lines: a signal handler that writes must not get the same one.
+        # Read and increment in adjacent lines, so that a signal handler that writes does not get the same number.
         sequence = self.next_sequence
         self.next_sequence = sequence + 1
         self._used_at = now
@@ -74,7 +73,7 @@ class ClientSession:
         return sequence
 
     def finish(self, sequence: int) -> None:
-        """The write has its answer, or will not be sent again."""
+        """Record that a write has its answer or will not be sent again, and advance `ack_below` if possible."""
         assert self.ack_below <= sequence < self.next_sequence, "a write is opened once and finished once"
         settled = self._finished
         if sequence != self.ack_below:
@@ -87,11 +86,11 @@ class ClientSession:
         self.ack_below = sequence
 
     def is_stale(self, now: float) -> bool:
-        """Whether it was idle for half its time to live, without unfinished writes."""
+        """Whether the session has been used, has no unfinished writes, and has been idle for half of its TTL."""
         return 1 < self.next_sequence == self.ack_below and now > self._used_at + self.ttl_s / 2
 
     def retry_refusal(self, now: float) -> RaftKVError | None:
-        """Why an uncertain write must not be repeated in this session; None when it may be."""
+        """The error for a write with an unknown outcome that must not be retried in this session, or None if it may be."""
         if self.gone:
             return SessionExpired()
         if not self.registered and now - self._opened_at > self.ttl_s / 2:
@@ -106,10 +105,7 @@ def draw_session_id() -> bytes:
 
 
 class ClientSessions:
-    """The current session of one client.
-
-    A new one replaces it after a long idle time, or when the cluster has dropped it.
-    """
+    """Holds the current session of one client, and replaces it after a long idle time or when the cluster drops it."""
 
     __slots__ = ("_draw_id", "_ttl_s", "_window", "current")
 
@@ -120,14 +116,15 @@ class ClientSessions:
         self.current = self._begin()
 
     def learn_ttl(self, ttl_s: float) -> None:
-        """A member's greeting says how long an idle session lives."""
+        """Adopt the TTL of idle sessions that a member has announced in its handshake."""
         if ttl_s > 0:
             self._ttl_s = self.current.ttl_s = ttl_s
 
     def renew_if_stale(self, now: float) -> bool:
-        """Call it before a write is opened.
+        """Replace the session if it is stale. Call this before a write is opened.
 
-        True when the session changed: connections are greeted with its id, so they have to be replaced, too.
+        Returns True if the session was replaced. The connections must then be replaced too, because each has sent the
+        session id in its handshake.
         """
         if not self.current.is_stale(now):
             return False
@@ -135,16 +132,15 @@ class ClientSessions:
         return True
 
     def renew(self) -> None:
-        """Start a new session in any case, as in a forked child,
-        because the sequences of two processes would collide.
-        """
+        """Start a new session unconditionally. A forked child must, or its sequence numbers would collide."""
         self.current = self._begin()
 
     def expire(self, session: ClientSession) -> None:
-        """The cluster does not know this session any more."""
+        """Record that the cluster has forgotten this session, and replace it if it is the current one."""
         if session is self.current:
             self.current = self._begin()
-        session.gone = True  # last: the current session never is
+        # Set this last, so that the current session is never marked as gone.
+        session.gone = True
 
     def _begin(self) -> ClientSession:
         return ClientSession(self._draw_id(), window=self._window, ttl_s=self._ttl_s)

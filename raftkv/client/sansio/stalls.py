@@ -1,6 +1,6 @@
-"""Measures for how long the thread that renews leases could not run, to explain a lost lease. SANS-IO.
+"""Measures how long the thread that renews leases could not run, in order to explain a lost lease. No I/O.
 
-Before each wait or request, the thread says when it will run again. Whatever it is late by is a stall.
+Before each wait or request, the thread records when it expects to run again. Any delay beyond that is a stall.
 """
 
 from collections import deque
@@ -9,7 +9,7 @@ from typing import Final
 STALL_S_MIN: Final = 0.1
 STALLS_MAX: Final = 256
 CAUSE: Final = 1 / 3
-"""Of the TTL: stalls that took so much of a lease's last TTL count as the cause of its loss."""
+"""Stalls count as the cause of a lost lease if they took at least this share of the TTL after its last renewal."""
 
 
 class Stalls:
@@ -22,15 +22,16 @@ class Stalls:
         self._reported_until = float("-inf")
 
     def on_running(self, now: float) -> None:
-        """The thread runs."""
+        """Note that the thread is running now, and record a stall if it is late."""
         if now - self.expected_at >= STALL_S_MIN:
             self._past.append((self.expected_at, now))
         self.expected_at = now
 
     def take_cause(self, now: float, ended_at: float, ttl_s: float) -> float:
-        """The seconds of the stalls that have cost a lease its life, or 0.
+        """The total seconds of the stalls that caused a lease to expire at `ended_at`, or 0 if stalls were not the
+        cause.
 
-        A stall is returned once, however many leases it has cost.
+        A stall is reported only once, however many leases were lost to it.
         """
         renewed_at = ended_at - ttl_s
         if renewed_at < self._reported_until:

@@ -1,7 +1,7 @@
-"""Collects the status of all members: which addresses to ask, and one row per member from the replies. SANS-IO.
+"""Collects the status of all members: decides which addresses to ask, and builds one row per member. No I/O.
 
-The client's endpoints are asked first. Their greetings name the members; those that no endpoint led to are asked at
-their advertised address. A member that answered at two addresses has one row.
+The client's endpoints are asked first. Their handshakes list the members, and any member that no endpoint has led to
+is then asked at its advertised address. A member that answers at two addresses gets one row.
 """
 
 from typing import Any, Final, Mapping
@@ -53,7 +53,7 @@ class StatusCollector:
         return wanted
 
     def add(self, address: str, reply: Mapping[str, Any] | RaftKVError) -> None:
-        """A member's status, or why there is none."""
+        """Record the status from this address, or the error that prevented asking it."""
         if isinstance(reply, RaftKVError):
             self._failed[address] = reply
             return
@@ -63,7 +63,8 @@ class StatusCollector:
     def rows(self) -> list[dict[str, Any]]:
         """One mapping per member, ordered by name. Endpoints without a known member come last."""
         cluster_view = self._cluster_view
-        # A member that is still catching up names its own predecessor, whose id was removed.
+        # A replacement member that is still catching up lists its predecessor, which has the same name and address but
+        # a removed id. That predecessor must not be reported as missing.
         answered = {(row["name"], row["endpoint"]) for row in self._rows.values()}
         missing = [
             peer
@@ -79,7 +80,7 @@ class StatusCollector:
                 del silent[address]
             rows.append(_unreachable(peer.id, peer.name, addresses[0] if addresses else peer.address, error))
         if len(missing) == 1 and len(silent) == 1:
-            # One member and one endpoint do not answer: they belong together.
+            # Exactly one member and one endpoint are silent, so assume that the endpoint is that member's.
             address, error = silent.popitem()
             rows[-1]["endpoint"], rows[-1]["errors"] = address, [error.message]
         rows.sort(key=lambda row: (str(row["name"]), int(row["id"])))

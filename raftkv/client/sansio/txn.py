@@ -1,10 +1,9 @@
-"""Transactions: comparisons, operations, and the builder that both clients return.
+"""Transactions: comparisons, operations, and the builder that `txn()` of both clients returns.
 
-    await kv.txn().if_(Value("job") == b"queued", Version("lock") == 0).then(Put("job",
-    "running")).else_(Get("job")).commit()
+    await kv.txn().if_(Value("job") == b"queued").then(Put("job", "running")).else_(Get("job")).commit()
 
-Comparisons and operations do not belong to a client, so they can be built anywhere and used again. The builder calls
-the function that sends a command, and returns what that returns: a result, or an awaitable.
+Comparisons and operations do not belong to a client, so they can be built anywhere and reused. The builder is given
+the function that sends a command, and `commit` returns what that function returns: a result, or an awaitable.
 """
 
 from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
@@ -50,7 +49,7 @@ class Compare:
 
 
 class _Operand:
-    """The left side of a comparison. With `prefix=True` it holds if it holds for every key with that prefix."""
+    """The left side of a comparison. With `prefix=True`, the comparison must hold for every key with that prefix."""
 
     __slots__ = ("_key", "_range_end")
     __hash__ = None  # type: ignore[assignment]  # equality makes a Compare, so it cannot find things in a dict
@@ -66,7 +65,15 @@ class _Operand:
 
 
 class Value(_Operand):
-    """The value of a key. No comparison holds for a missing key."""
+    """The value of a key, for comparisons in a transaction: `Value("job/1") == "queued"`.
+
+    Compare it with bytes or text by `==`, `!=`, `<` or `>`. If the key does not exist, no comparison holds, not even
+    `!=`.
+
+    Args:
+        key: The key to compare.
+        prefix: Treat `key` as a prefix. The comparison must then hold for every key with that prefix.
+    """
 
     __slots__ = ()
     _target = COMPARE_VALUE
@@ -101,28 +108,57 @@ class _NumberOperand(_Operand):
 
 
 class Version(_NumberOperand):
-    """The number of writes since a key was created; 0 when it does not exist."""
+    """The number of writes since a key was created, for comparisons in a transaction: `Version("job/1") < 3`.
+
+    Compare it with an integer by `==`, `!=`, `<` or `>`. It is 0 if the key does not exist.
+
+    Args:
+        key: The key to compare.
+        prefix: Treat `key` as a prefix. The comparison must then hold for every key with that prefix.
+    """
 
     __slots__ = ()
     _target = COMPARE_VERSION
 
 
 class CreateRevision(_NumberOperand):
-    """The revision that created a key; 0 when it does not exist."""
+    """The revision that created a key, for comparisons in a transaction: `CreateRevision("owner") == token`.
+
+    Compare it with an integer by `==`, `!=`, `<` or `>`. It is 0 if the key does not exist.
+
+    Args:
+        key: The key to compare.
+        prefix: Treat `key` as a prefix. The comparison must then hold for every key with that prefix.
+    """
 
     __slots__ = ()
     _target = COMPARE_CREATE
 
 
 class ModRevision(_NumberOperand):
-    """The revision that last wrote a key; 0 when it does not exist."""
+    """The revision that last wrote a key, for comparisons in a transaction: `ModRevision(key) == pair.mod_revision`.
+
+    Compare it with an integer by `==`, `!=`, `<` or `>`. It is 0 if the key does not exist.
+
+    Args:
+        key: The key to compare.
+        prefix: Treat `key` as a prefix. The comparison must then hold for every key with that prefix.
+    """
 
     __slots__ = ()
     _target = COMPARE_MOD
 
 
 class Lease(_NumberOperand):
-    """The lease that a key is attached to; 0 when none."""
+    """The id of a key's lease, for comparisons in a transaction: `Lease("worker/7") == lease.id`.
+
+    Compare it with an integer by `==`, `!=`, `<` or `>`. It is 0 if the key has no lease. To make a lease, use
+    `kv.lease` instead.
+
+    Args:
+        key: The key to compare.
+        prefix: Treat `key` as a prefix. The comparison must then hold for every key with that prefix.
+    """
 
     __slots__ = ()
     _target = COMPARE_LEASE
@@ -141,7 +177,15 @@ class Operation:
 
 
 class Put(Operation):
-    """Write a key; answered by a PutResult."""
+    """An operation of a transaction that writes a key. Its response is a PutResult.
+
+    Args:
+        key: The key.
+        value: The value.
+        lease: A lease or its id. The key is deleted when that lease ends. 0 detaches the key from any lease that it
+            had.
+        prev_kv: Also return the key as it was before the write.
+    """
 
     __slots__ = ()
 
@@ -150,7 +194,14 @@ class Put(Operation):
 
 
 class Delete(Operation):
-    """Delete a key, or [key, range_end); answered by a DeleteResult."""
+    """An operation of a transaction that deletes a key or a range of keys. Its response is a DeleteResult.
+
+    Args:
+        key: A single key, or the first key of a range.
+        range_end: The end of the range, which is not included. Empty means `key` alone, and a zero byte all keys from
+            `key` on.
+        prev_kv: Also return the deleted keys with their values.
+    """
 
     __slots__ = ()
 
@@ -159,7 +210,11 @@ class Delete(Operation):
 
 
 class Get(Operation):
-    """Read a key; answered by a RangeResult with one key-value or none."""
+    """An operation of a transaction that reads a key. Its response is a RangeResult with one key or none.
+
+    Args:
+        key: The key.
+    """
 
     __slots__ = ()
 
@@ -168,7 +223,24 @@ class Get(Operation):
 
 
 class Range(Operation):
-    """Read a range; answered by a RangeResult. The arguments are those of the client's `range`."""
+    """An operation of a transaction that reads a range of keys. Its response is a RangeResult.
+
+    Args:
+        key: A single key, or the first key of a range.
+        range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
+        prefix: Select all keys with this prefix, instead of `key` and `range_end`.
+        limit: The maximum number of keys to return. 0 means no limit.
+        revision: Read the keys as they were at this revision. 0 means the current revision.
+        sort_by: Sort by "key", "version", "create" (revision), "mod" (revision) or "value". None sorts by key.
+        descending: Reverse the order.
+        keys_only: Return the keys with empty values.
+        count_only: Return only the number of keys.
+        counted: Whether to count the keys beyond `limit`. False is faster for a large range, but the result's `count`
+            then says nothing about those keys.
+
+    Raises:
+        InvalidRequest: Neither or both of `key` and `prefix` are given, or another argument is invalid.
+    """
 
     __slots__ = ()
 
@@ -203,7 +275,11 @@ class Range(Operation):
 
 
 class Txn(Generic[Result_co]):
-    """A transaction under construction. `commit` sends it; a transaction may itself be an operation of another one."""
+    """A transaction under construction, as `kv.txn()` returns it.
+
+    `if_`, `then` and `else_` add to the transaction and can be called repeatedly; `commit` sends it. A transaction can
+    also be an operation of another transaction.
+    """
 
     def __init__(self, submit: Callable[[Command, float | None], Result_co]) -> None:
         self._submit = submit
@@ -215,19 +291,41 @@ class Txn(Generic[Result_co]):
         return f"<Txn: {len(self._compares)} comparisons, then {self._success}, else {self._failure}>"
 
     def if_(self, *compares: Compare) -> "Txn[Result_co]":
-        """All of these have to hold. Without any, the `then` branch is executed."""
+        """Add comparisons, all of which must hold. A transaction without comparisons runs its `then` branch.
+
+        Args:
+            *compares: Comparisons such as `Value(key) == value` or `missing(key)`. Pass several as separate arguments,
+                not joined by `and`.
+
+        Returns:
+            This transaction, for chaining.
+        """
         _check_kind(compares, (Compare,), "if_() takes comparisons such as Value(key) == value")
         self._compares += compares
         return self
 
     def then(self, *operations: "BranchItem") -> "Txn[Result_co]":
-        """The operations to execute, in order and at one revision, when the comparisons hold."""
+        """Add operations that run if all comparisons hold. They run in order, at one revision.
+
+        Args:
+            *operations: Instances of Put, Delete, Get or Range, or nested transactions.
+
+        Returns:
+            This transaction, for chaining.
+        """
         _check_kind(operations, (Operation, Txn), "then() takes operations such as Put(key, value)")
         self._success += operations
         return self
 
     def else_(self, *operations: "BranchItem") -> "Txn[Result_co]":
-        """The operations to execute when they do not."""
+        """Add operations that run if any comparison fails. They run in order, at one revision.
+
+        Args:
+            *operations: Instances of Put, Delete, Get or Range, or nested transactions.
+
+        Returns:
+            This transaction, for chaining.
+        """
         _check_kind(operations, (Operation, Txn), "else_() takes operations such as Put(key, value)")
         self._failure += operations
         return self
@@ -244,9 +342,23 @@ class Txn(Generic[Result_co]):
         ]
 
     def commit(self, *, timeout: float | None = None) -> Result_co:
-        """Send the transaction. Returns a TxnResult; with the asyncio client, await it. Raises the errors of a write.
+        """Send the transaction, which the cluster applies atomically.
 
-        A transaction that only reads is a linearizable read: it needs no log entry, and any member answers it.
+        A failed comparison is not an error: check the result's `succeeded`. An unguarded transaction that only reads
+        is a linearizable read, which needs no log entry and which any member can answer.
+
+        Args:
+            timeout: The deadline of the call in seconds. None uses the client's timeout.
+
+        Returns:
+            A TxnResult, or with the asyncio client an awaitable of one.
+
+        Raises:
+            DuplicateKey: A branch changes the same key twice.
+            TooManyOperations: The transaction exceeds the limit `txn_operations_max`, 128 by default.
+            LeaseNotFound: The lease of a Put does not exist.
+            FencingTokenStale: The transaction is guarded, and a guard no longer holds.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return self._submit(self.command, timeout)
 
@@ -255,7 +367,7 @@ BranchItem: TypeAlias = Operation | Txn[Any]
 
 
 def nested(compares: Sequence[Compare], operations: Sequence[Operation]) -> Operation:
-    """A transaction within another one, for recipes that make many: it lacks the builder's checks of the arguments."""
+    """A nested transaction, for recipes that build many of them. It skips the builder's checks of the arguments."""
     return Operation([TXN, 0, [each.items for each in compares], [each.command for each in operations], []])
 
 
@@ -266,10 +378,24 @@ def _check_kind(arguments: tuple[Any, ...], kinds: tuple[type, ...], wanted: str
 
 
 def exists(key: Bytes) -> Compare:
-    """The key exists."""
+    """Make a comparison that holds if a key exists.
+
+    Args:
+        key: The key.
+
+    Returns:
+        The comparison, for `if_` of a transaction.
+    """
     return Version(key) > 0
 
 
 def missing(key: Bytes) -> Compare:
-    """The key does not exist."""
+    """Make a comparison that holds if a key does not exist.
+
+    Args:
+        key: The key.
+
+    Returns:
+        The comparison, for `if_` of a transaction.
+    """
     return Version(key) == 0

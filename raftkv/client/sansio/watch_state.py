@@ -1,8 +1,8 @@
-"""The state of one watch without its connection: which events were received, the next request, and the choice of a
-member. SANS-IO; for both clients.
+"""The state of a watch apart from its connection: the events received, the next request, and the choice of a member.
 
-Members split large revisions into fragments. They are joined here, and a revision is delivered when it is complete. So
-a watch always continues at the start of a revision, on any member, without gap or duplicate.
+Members split large revisions into fragments. This module joins them, and delivers a revision only when it is complete.
+So a watch always resumes at the start of a revision, on any member, without a gap or a duplicate. Both clients use
+this code, which does no I/O.
 """
 
 from typing import Any, Callable, Final, Literal, NamedTuple
@@ -19,32 +19,39 @@ from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRES
 
 Only = Literal["put", "delete"]
 
-SILENCE_ATTEMPTS: Final = 3  # a member that sends nothing for the time of so many attempts is left
+SILENCE_ATTEMPTS: Final = 3
+"""A watch leaves a member that has sent nothing for this many attempt timeouts."""
 FOR_EVER_S: Final = 1e9
 
 
 def is_transient(error: RaftKVError, login: tuple[str, str] | None) -> bool:
-    """Whether the watch continues on another connection. `login`: that of the client, which logs in again there."""
+    """Whether the watch can continue on another connection after this error. A client with a `login` logs in again."""
     stale = login is not None and error.code in STALE_LOGINS
     return stale or error.retryable or isinstance(error, ProtocolError)
 
 
 class Event(NamedTuple):
-    """One change of one key."""
+    """One change of one key, as a watch reports it.
+
+    Attributes:
+        type: "put" or "delete".
+        kv: The key after the change. For a deleted key, only `key` and `mod_revision` are set.
+        prev_kv: The key before this revision. None without `prev_kv=True`, if the key did not exist, or if that state
+            has been compacted.
+    """
 
     type: str
-    """"put" or "delete"."""
     kv: KeyValue
-    """The key after the change. For a deleted key only `key` and `mod_revision` are set."""
     prev_kv: KeyValue | None
-    """The key before the revision, with `prev_kv=True`. None if it did not exist, or is compacted."""
 
     @property
     def key(self) -> bytes:
+        """The key that has changed."""
         return self.kv.key
 
     @property
     def value(self) -> bytes:
+        """The new value, which is empty for a deleted key."""
         return self.kv.value
 
     @property
@@ -54,11 +61,17 @@ class Event(NamedTuple):
 
     @property
     def revision(self) -> Revision:
+        """The revision of the change."""
         return self.kv.mod_revision
 
 
 class WatchBatch(NamedTuple):
-    """All events of one revision. Without events (`progress=True`): everything up to `revision` has been received."""
+    """All events of one revision, as `batches()` of a watch yields them.
+
+    Attributes:
+        revision: The revision. The watch has delivered all events up to and including it.
+        events: The changes, in order. Empty in a batch that only reports progress (`progress=True`).
+    """
 
     revision: Revision
     events: list[Event]
@@ -88,7 +101,7 @@ class WatchState:
         self._partial: list[Event] = []
         self._reported_revision: Revision = 0
         self.next_revision: Revision = command[3]
-        """The next revision to receive. 0: the current one, until a member has said which that is."""
+        """The next revision to receive. A watch from now has 0 here, until a member reports the current revision."""
         self.began = False
 
     def shown(self, name: str, *, is_closed: bool) -> str:
@@ -97,7 +110,7 @@ class WatchState:
         return f"<{name} {self._command[1].decode(errors='replace')!r}: {state}>"
 
     def command(self) -> Command:
-        """The request for the next member."""
+        """The request that starts or resumes the watch. Fragments of an incomplete revision are dropped and sent again."""
         self._partial = []
         return [*self._command[:3], self.next_revision, self._command[4]]
 
@@ -156,9 +169,9 @@ def _refusal(error: RaftKVError, wanted: Revision) -> RaftKVError:
 
 
 class MemberSelector:
-    """Chooses the member to watch: the leader first, then the others.
+    """Chooses the member that serves the watches: the leader first, then the others.
 
-    After a round in which all have failed it pauses.
+    After a round in which every member has failed, it backs off.
     """
 
     __slots__ = ("_cluster_view", "_draw", "_mismatches", "_rounds", "_visited")
