@@ -76,7 +76,7 @@ class AsyncDownload:
                         await _call(self._restart)
                         self._written_bytes = 0
                     return {**await self._fetch(address), "endpoint": address, "stale": self._is_stale}
-                except _BadFunction as error:
+                except _BadCallback as error:
                     raise InvalidRequest(str(error)) from None
                 except RaftKVError as error:
                     if error.code in _FINAL_CODES or (self._written_bytes and self._restart is None):
@@ -146,23 +146,23 @@ class AsyncDownload:
                 break
             checksum = crc32(data, checksum)
             digest.update(data)
-            await self._pass_on(data)
+            await self._write_piece(data)
             await _call(self._progress, "download", self._written_bytes, made["size_bytes"])
         if (self._written_bytes, checksum) != (made["size_bytes"], made["checksum"]):
             arrived = f"{self._written_bytes} of {made['size_bytes']} bytes arrived"
             raise Corruption(f"{arrived}, or the checksum does not match: fetch it again")
         end = trailer(self._written_bytes, digest.digest())
-        await self._pass_on(end)
+        await self._write_piece(end)
         return {**made, "size_bytes": self._written_bytes, "checksum": crc32(end, checksum)}
 
-    async def _pass_on(self, data: bytes) -> None:
+    async def _write_piece(self, data: bytes) -> None:
         self._written_bytes += len(data)
         count = await _call(self._write, data)
         if type(count) is int and 0 < count < len(data):
-            raise _BadFunction(f"`write` took {count} of {len(data)} bytes: it must take all, as `socket.sendall` does")
+            raise _BadCallback(f"`write` took {count} of {len(data)} bytes: it must take all, as `socket.sendall` does")
 
 
-class _BadFunction(Exception):
+class _BadCallback(Exception):
     """A callback of the caller breaks its contract. Trying another member would not help."""
 
 
@@ -174,7 +174,7 @@ async def _call(function: Callable[..., object], *arguments: object) -> object:
         result = await result
     if isawaitable(result):
         getattr(result, "close", lambda: None)()  # otherwise Python would warn of it, too
-        raise _BadFunction(f"{function!r} returns an awaitable, which this client cannot wait for")
+        raise _BadCallback(f"{function!r} returns an awaitable, which this client cannot wait for")
     return result
 
 

@@ -31,7 +31,7 @@ IDLE_MAX: Final = 8
 IDLE_NAMES_MAX: Final = 64
 IDLE_TTL_S_MAX: Final = 60.0
 """Leases with a longer TTL are not left idle: only `close` revokes an idle lease, so it has to expire soon."""
-FRESH: Final = 0.9
+REUSE_TTL_SHARE_MIN: Final = 0.9
 """An idle lease is renewed before reuse if less than this share of its TTL is left: holders rely on nearly all of it.
 """
 
@@ -96,7 +96,7 @@ class AsyncKeptLease:
         self._renewer: Renewer | None = None
         self._idle: list[Renewal] | None = None
         """The list of idle leases that this lease joins when it is released. None means that it is revoked instead."""
-        self._former: Renewal | None = None
+        self._reused: Renewal | None = None
         """The idle lease that this object will reuse when it is entered."""
         self._uses_reserve = False
         """Whether the lease backs a lock, a claim or another hold, for which the cluster reserves some of its leases.
@@ -128,16 +128,16 @@ class AsyncKeptLease:
             raise InvalidRequest("this lease was entered already: use a new one, `async with kv.lease(ttl) as lease:`")
         self.lost.adopt()  # the object may have been made before a fork
         self.at_risk.adopt()
-        sent_at, former = clock(), self._former
-        lease_id = former.lease_id if former else self._shared_id or self._draw_id()
+        sent_at, reused = clock(), self._reused
+        lease_id = reused.lease_id if reused else self._shared_id or self._draw_id()
         try:
-            if former and former.valid_until - sent_at > FRESH * former.ttl_s:
-                ttl, renewed_at = former.ttl_s, former.valid_until - former.ttl_s
+            if reused and reused.valid_until - sent_at > REUSE_TTL_SHARE_MIN * reused.ttl_s:
+                ttl, renewed_at = reused.ttl_s, reused.valid_until - reused.ttl_s
             else:
                 ttl, renewed_at = await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
             # The old Renewal refers to its holder. Keeping it would keep every earlier holder of the lease in memory.
-            self._former = None
+            self._reused = None
             self.lost.is_due = self._renewal.is_over
             self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()
@@ -176,18 +176,18 @@ class AsyncKeptLease:
             if len(by_kind) >= IDLE_NAMES_MAX:
                 by_kind.clear()
             by_kind[kind] = []
-        while self._idle and self._former is None:
+        while self._idle and self._reused is None:
             try:
-                former = self._idle.pop()
+                reused = self._idle.pop()
             except IndexError:  # another thread was faster
                 return
-            if not former.is_over(clock()):
-                self._former = former
+            if not reused.is_over(clock()):
+                self._reused = reused
 
     async def _grant(self, lease_id: int) -> float:
         """Grant the lease, or renew it if it exists. Returns its TTL in seconds."""
         # A reused lease usually exists, and so does a shared lease for every client but the first.
-        may_exist = bool(self._shared_id or self._former)
+        may_exist = bool(self._shared_id or self._reused)
         while True:
             if may_exist:
                 try:

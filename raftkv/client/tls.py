@@ -78,16 +78,16 @@ class TlsConnector:
 
     def arguments(self, host: str) -> dict[str, Any]:
         """Arguments for loop.create_connection. Raises ConfigError for files that cannot be used."""
-        return {"ssl": self._made(), "server_hostname": self._tls.server_name or host}
+        return {"ssl": self._current_context(), "server_hostname": self._tls.server_name or host}
 
     def wrap(self, sock: "socket.socket", host: str) -> "socket.socket":
         """Encrypt a connection, within the socket's timeout.
 
         Raises ConfigError, and OSError, which includes ssl's errors.
         """
-        return self._made().wrap_socket(sock, server_hostname=self._tls.server_name or host)
+        return self._current_context().wrap_socket(sock, server_hostname=self._tls.server_name or host)
 
-    def _made(self) -> "ssl.SSLContext":
+    def _current_context(self) -> "ssl.SSLContext":
         # Two threads may both make a context, which does no harm.
         stamps = [_stamp(path) for path in (self._tls.ca_file, self._tls.cert_file, self._tls.key_file) if path]
         if self._context is None or stamps != self._stamps:
@@ -119,13 +119,13 @@ def make_context(tls: Tls) -> "ssl.SSLContext":
         else:
             context.load_default_certs()
     except OSError as error:
-        raise ConfigError(f"CA file {tls.ca_file}: {_words(error)}") from None
+        raise ConfigError(f"CA file {tls.ca_file}: {_describe(error)}") from None
     if tls.cert_file is not None:
         try:
             # Without `password`, OpenSSL would prompt on the terminal for an encrypted key.
             context.load_cert_chain(tls.cert_file, tls.key_file, password="")
         except OSError as error:
-            raise ConfigError(f"certificate {tls.cert_file} with key {tls.key_file}: {_words(error)}") from None
+            raise ConfigError(f"certificate {tls.cert_file} with key {tls.key_file}: {_describe(error)}") from None
     return context
 
 
@@ -138,7 +138,7 @@ def _stamp(path: str) -> tuple[int, int, int] | None:
     return found.st_mtime_ns, found.st_ino, found.st_size
 
 
-def _words(error: OSError) -> str:
+def _describe(error: OSError) -> str:
     return (error.strerror or str(error)) if error.filename or error.errno == 2 else "cannot be used"
 
 

@@ -131,7 +131,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
     errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
     return [
         *_quorum(rows, members),
-        *_silent(rows, members, has_majority),
+        *_unreachable_members(rows, members, has_majority),
         *_clusters(answering),
         *errors,
         *_cut_off(answering, members),
@@ -188,7 +188,9 @@ def _wrong_peer_address(subject: str, links: _Links) -> Finding:
     return Finding(PROBLEM, subject, text, repair)
 
 
-def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool) -> list[Finding]:
+def _unreachable_members(
+    rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool
+) -> list[Finding]:
     """Findings for the members and endpoints that did not return a status."""
     # A member's client address is recorded once it follows a leader, so a member without one may still be running. If
     # such a founding member has data, that data belongs to an older cluster. Added members that have not reported yet

@@ -15,7 +15,7 @@ from typing import Callable, Final, Iterable, Protocol, Sequence, TypeAlias
 RENEW_BEFORE_END_MIN: Final = 0.62
 RENEW_BEFORE_END_MAX: Final = 0.72
 AT_RISK_BEFORE_END: Final = 0.5
-TOGETHER: Final = 0.05
+RENEW_EARLY_TTL_SHARE: Final = 0.05
 """To batch renewals, a request also renews the leases that are due within this share of their TTL."""
 LEASES_PER_REQUEST: Final = 1000
 READY_MAX: Final = 4 * LEASES_PER_REQUEST
@@ -232,7 +232,7 @@ class RenewalSchedule:
                     while (
                         len(self._ready) < READY_MAX
                         and (first := self._first_planned(ttl_s))
-                        and first[0] <= now + TOGETHER * ttl_s
+                        and first[0] <= now + RENEW_EARLY_TTL_SHARE * ttl_s
                     ):
                         self._ready.append(heappop(heap)[2])
                 self._ready.sort(key=lambda renewal: -renewal.valid_until)

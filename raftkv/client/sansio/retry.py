@@ -191,10 +191,10 @@ def _short(error: RaftKVError) -> str:
     # The user has reached its share of a limit. "overloaded" would mislead, because the member may be idle.
     if "user" in error.details:
         return error.message
-    return _WORDS.get(error.code) or error.message
+    return _SHORT_TEXTS.get(error.code) or error.message
 
 
-_WORDS: Final = {
+_SHORT_TEXTS: Final = {
     "no_quorum": "no quorum",
     "not_leader": "not the leader",
     "overloaded": "overloaded",
@@ -356,7 +356,7 @@ class Retry:
             return self._expired(now)
         leader_id = self._cluster_view.leader_id
         if leader_id != NO_NODE:
-            self._note_start(now)
+            self._note_cluster_started(now)
         misplaced = (
             self._kind in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION, CONTROL)
             and leader_id != NO_NODE
@@ -411,7 +411,7 @@ class Retry:
         if self._awaits_start and had_no_leader(error):
             self.deadline = self._started_at + START_S_MAX
         else:
-            self._note_start(now)
+            self._note_cluster_started(now)
         reaction = _REACTIONS.get(error.code)
         if reaction is None:
             return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
@@ -467,7 +467,7 @@ class Retry:
         self._visited.add(self._current_attempt().address)
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
 
-    def _on_unable(self, now: float, error: RaftKVError) -> Decision:
+    def _on_cannot_serve(self, now: float, error: RaftKVError) -> Decision:
         """The member cannot serve (no_quorum, shutting_down, unreachable): ask another member at once."""
         address = self._current_attempt().address
         leader, members = hint_of(error)
@@ -487,7 +487,7 @@ class Retry:
         leader, members = hint_of(error)
         self._cluster_view.on_hint(leader, members)
         if error.may_have_happened and self._is_write:
-            refused = self._uncertain_refusal(now, error)
+            refused = self._stop_if_retry_is_unsafe(now, error)
             if refused is not None:
                 return refused
         return self._next_attempt(now) if leader is not None else self._back_off(now)
@@ -508,7 +508,7 @@ class Retry:
 
     # Decisions.
 
-    def _note_start(self, now: float) -> None:
+    def _note_cluster_started(self, now: float) -> None:
         """The cluster has started, so stop extending the deadline."""
         if self._awaits_start:
             self._awaits_start = False
@@ -516,10 +516,10 @@ class Retry:
 
     def _after_uncertain(self, now: float, error: RaftKVError) -> Decision:
         """Continue after an attempt that may have done the write, if repeating it is safe."""
-        refused = self._uncertain_refusal(now, error)
+        refused = self._stop_if_retry_is_unsafe(now, error)
         return refused if refused is not None else self._next_attempt(now)
 
-    def _uncertain_refusal(self, now: float, error: RaftKVError) -> Stop | None:
+    def _stop_if_retry_is_unsafe(self, now: float, error: RaftKVError) -> Stop | None:
         """Mark a write as uncertain. Returns Stop if it cannot be retried safely, and None if the call may go on."""
         if not self._is_write:
             return None
@@ -651,9 +651,9 @@ class Retry:
 
 _REACTIONS: Final[dict[str, Callable[[Retry, float, RaftKVError], Decision]]] = {
     "not_leader": Retry._on_not_leader,
-    "no_quorum": Retry._on_unable,
-    "shutting_down": Retry._on_unable,
-    "unreachable": Retry._on_unable,
+    "no_quorum": Retry._on_cannot_serve,
+    "shutting_down": Retry._on_cannot_serve,
+    "unreachable": Retry._on_cannot_serve,
     "overloaded": Retry._on_busy,
     "membership_busy": Retry._on_busy,
     "leadership_lost": Retry._on_leadership_lost,

@@ -8,7 +8,7 @@ from typing import Final
 
 STALL_S_MIN: Final = 0.1
 STALLS_MAX: Final = 256
-CAUSE: Final = 1 / 3
+CAUSE_TTL_SHARE_MIN: Final = 1 / 3
 """Stalls count as the cause of a lost lease if they took at least this share of the TTL after its last renewal."""
 
 
@@ -37,7 +37,10 @@ class Stalls:
         if renewed_at < self._reported_until:
             return 0.0
         stalls = [(start, end) for start, end in (*self._past, (self.expected_at, now)) if start < ended_at]
-        if sum(max(0.0, min(end, ended_at) - max(start, renewed_at)) for start, end in stalls) < CAUSE * ttl_s:
+        if (
+            sum(max(0.0, min(end, ended_at) - max(start, renewed_at)) for start, end in stalls)
+            < CAUSE_TTL_SHARE_MIN * ttl_s
+        ):
             return 0.0
         self._reported_until = now
         return sum(end - start for start, end in stalls if end > renewed_at)
