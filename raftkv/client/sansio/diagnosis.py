@@ -104,7 +104,7 @@ START_AGAIN = (
 
 
 class Finding(NamedTuple):
-    """One problem or notice about a member or the cluster. `repair` says what to do, or is empty if nothing is needed."""
+    """A problem or notice about a member or the cluster. `repair` says what to do, and may be empty."""
 
     level: str
     subject: str

@@ -35,7 +35,7 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def split_endpoints(endpoints: str | Sequence[str]) -> list[str]:
-    """Split the endpoints at commas. Raises ConfigError if they are not strings, such as None from an unset variable."""
+    """Split the endpoints at commas. Raises ConfigError for other types, such as None from an unset variable."""
     given = [endpoints] if isinstance(endpoints, str) else endpoints
     try:
         return [part for endpoint in given for part in endpoint.split(",")]

@@ -19,8 +19,7 @@ RENEW_EARLY_TTL_SHARE: Final = 0.05
 """To batch renewals, a request also renews the leases that are due within this share of their TTL."""
 LEASES_PER_REQUEST: Final = 1000
 READY_MAX: Final = 4 * LEASES_PER_REQUEST
-"""At most this many leases are selected for renewal at a time, so that the selection does not block the caller's loop.
-"""
+"""At most this many leases are selected for renewal at a time, so that selecting does not block the caller's loop."""
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 1.0
 REQUEST_S_MIN: Final = 0.05
@@ -256,7 +255,7 @@ class RenewalSchedule:
         return max(REQUEST_S_MIN, min(timeout_max_s, changes_at - now))
 
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:
-        """Record the answer to a renewal request. It has the TTL of each lease, or 0 for a lease that does not exist."""
+        """Record the answer to a renewal request: the TTL of each lease, or 0 for a lease that does not exist."""
         for renewal, ttl_ms in zip(due, ttls_ms, strict=True):
             renewal.in_flight = False
             if ttl_ms:

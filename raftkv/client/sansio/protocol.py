@@ -162,7 +162,7 @@ class ClientProtocol:
         return messages
 
     def take_reply(self) -> bytes:
-        """Return, once, the login request that has to follow the member's greeting. Empty if there is nothing to send."""
+        """Return, once, the login request that follows the member's greeting. Empty if there is nothing to send."""
         reply, self._reply = self._reply, b""
         return reply
 

@@ -90,7 +90,7 @@ class ClientSession:
         return 1 < self.next_sequence == self.ack_below and now > self._used_at + self.ttl_s / 2
 
     def retry_refusal(self, now: float) -> RaftKVError | None:
-        """The error for a write with an unknown outcome that must not be retried in this session, or None if it may be."""
+        """The error that ends an uncertain write if a retry in this session is unsafe. None if it is safe."""
         if self.gone:
             return SessionExpired()
         if not self.registered and now - self._opened_at > self.ttl_s / 2:

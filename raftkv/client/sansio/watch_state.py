@@ -110,7 +110,7 @@ class WatchState:
         return f"<{name} {self._command[1].decode(errors='replace')!r}: {state}>"
 
     def command(self) -> Command:
-        """The request that starts or resumes the watch. Fragments of an incomplete revision are dropped and sent again."""
+        """The request that starts or resumes the watch. An incomplete revision is dropped, and received again."""
         self._partial = []
         return [*self._command[:3], self.next_revision, self._command[4]]
 
