@@ -196,8 +196,9 @@ class LocalCluster:
         is_running = any(member.running for member in self.members.values())
         listening = {} if is_running else listen_for_clients(self.layout)
         self.layout.save()
-        for name in self.members:
-            self.start_member(name, listening.get(name))
+        for name, member in self.members.items():
+            if not member.running:
+                self.start_member(name, listening.get(name))
 
     def start_member(self, name: str, listening: socket.socket | None = None) -> MemberProcess:
         """Starts one member with its existing data, if any. It inherits `listening`, if given, as its client socket."""

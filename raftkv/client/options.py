@@ -244,7 +244,7 @@ def make_options(
         ("idle_check_after", idle_s),
     ):
         try:
-            is_valid = value is None or value > 0
+            is_valid = argument == "attempt_timeout" if value is None else value > 0
         except TypeError:  # a text, for example
             is_valid = False
         if not is_valid:

@@ -3,6 +3,7 @@
 Scripts rely on the exit codes: the command's own, 4 if the lock was not acquired, 1 if it was lost.
 """
 
+import time
 from functools import partial
 from typing import Any
 
@@ -93,6 +94,8 @@ def show_all(call: Call) -> None:
             raise Failed("no member lists its locks: `raftkv status` says which ones answer")
         if page["complete"]:
             found, after = found + page["items"], page["next"]
+        else:  # the member is still searching its keys for the names of locks
+            time.sleep(0.1)
     rows = []
     for lock in sorted(found, key=lambda lock: not lock["waiting"]):  # locks with waiters come first
         since = min((holder["since"] for holder in lock["holders"] if holder["since"]), default=None)

@@ -29,7 +29,9 @@ from raftkv.client.sansio.watch_state import (
     MemberSelector,
     WatchBatch,
     WatchState,
+    first_unread,
     is_transient,
+    rest_of_batch,
 )
 from raftkv.common.shielded import shielded
 from raftkv.common.units import Revision
@@ -77,12 +79,12 @@ class AsyncWatch:
 
     @property
     def next_revision(self) -> Revision:
-        """The first revision that the watch has not received from the cluster yet.
+        """The first revision whose events the program has not all read yet.
 
-        A new watch with this `start_revision` gets all later events. Events that were received but not read yet have
-        lower revisions. Without a `start_revision`, the value is 0 until the watch has started.
+        A new watch with this `start_revision` misses nothing. If the program has read only some events of that
+        revision, it gets those again. Without a `start_revision`, the value is 0 until the watch has started.
         """
-        return self._feed.state.next_revision
+        return first_unread(self._feed.state, self._events, self._feed.batches)
 
     async def __aenter__(self) -> "AsyncWatch":
         try:
@@ -148,7 +150,7 @@ class AsyncWatch:
             The next event, or None if none arrived in time or the watch was closed.
 
         Raises:
-            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from the next revision.
             ClientClosed: The client was closed.
             RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
                 or the `reconnect_timeout` (later) of `kv.watch`.
@@ -172,12 +174,12 @@ class AsyncWatch:
             everything up to its revision has been received.
 
         Raises:
-            WatchCompacted: The next events were compacted. Read the keys again, and watch from that revision on.
+            WatchCompacted: The next events were compacted. Read the keys again, and watch from the next revision.
             ClientClosed: The client was closed.
             RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
                 or the `reconnect_timeout` (later) of `kv.watch`.
         """
-        while (batch := await self._next_batch()) is not None:
+        while (batch := rest_of_batch(self._events) or await self._next_batch()) is not None:
             yield batch
 
     async def close(self) -> None:

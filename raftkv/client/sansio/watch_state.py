@@ -5,6 +5,7 @@ So a watch always resumes at the start of a revision, on any member, without a g
 this code, which does no I/O.
 """
 
+from collections import deque
 from typing import Any, Callable, Final, Literal, NamedTuple
 
 from raftkv.client.results import KeyValue
@@ -157,13 +158,32 @@ def _event(kind: int, kv: list[Any], prev: list[Any] | None) -> Event:
     return Event("delete" if kind else "put", KeyValue(*kv), KeyValue(*prev) if prev else None)
 
 
+def first_unread(state: WatchState, events: deque[Event], batches: deque[WatchBatch]) -> Revision:
+    """The revision at which a new watch must start, so that it gets all that is still buffered for the program."""
+    if events:
+        return events[0].revision
+    if batches:
+        # A batch without events reports progress: its own revision has nothing more to deliver.
+        return batches[0].revision if batches[0].events else batches[0].revision + 1
+    return state.next_revision
+
+
+def rest_of_batch(events: deque[Event]) -> WatchBatch | None:
+    """Remove the events of a revision that the program has begun to read one by one, and return them as a batch."""
+    if not events:
+        return None
+    batch = WatchBatch(revision=events[0].revision, events=list(events))
+    events.clear()
+    return batch
+
+
 def _refusal(error: RaftKVError, wanted: Revision) -> RaftKVError:
     if error.code != "compacted":
         return error
     oldest = error.details.get("compact_revision", 0)
     return WatchCompacted(
         f"the watch needs revision {wanted}, but history starts at {oldest}: read the keys again, "
-        "then watch from that revision",
+        "then watch from the revision of that read + 1",
         details={**error.details, "wanted_revision": wanted},
     )
 

@@ -53,6 +53,21 @@ async def test_events_come_in_order_from_the_leader(kv, cluster):
     await eventually(lambda: not member.watches)
 
 
+async def test_events_that_are_received_but_not_read_are_not_skipped(kv, cluster):
+    """Neither by a program that stores `next_revision`, nor by one that changes from single events to batches."""
+    async with kv.watch(prefix="k/") as watch:
+        member = await watched_by(cluster)
+        changes = [(b"k/1", 7), (b"k/2", 7), (b"k/3", 9)]
+        member.push([0, WATCH_EVENTS, 9, False, [[0, [key, at, at, 1, 0, b"v"], None] for key, at in changes]])
+        assert (await watch.poll(10)).key == b"k/1"
+        assert watch.next_revision == 7
+        batches = watch.batches()
+        assert [event.key for event in (await anext(batches)).events] == [b"k/2"]
+        assert watch.next_revision == 9
+        assert [event.key for event in (await anext(batches)).events] == [b"k/3"]
+        assert watch.next_revision == 10
+
+
 @pytest.mark.parametrize("end", ["hang_up", "stop", "silence", "shutting_down"])
 async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, open_client, end):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)

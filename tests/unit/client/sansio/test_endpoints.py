@@ -67,6 +67,12 @@ def test_invalid_options_are_named(name, value):
         raftkv.Client(A, **{name: value})
 
 
+@pytest.mark.parametrize("name", ["timeout", "connection_lifetime", "idle_check_after"])
+def test_none_is_no_number_of_seconds(name):
+    with pytest.raises(ConfigError, match=name):
+        raftkv.Client(A, **{name: None})
+
+
 def test_lifetimes_are_randomised():
     options = Options(lifetime_s=600.0)
     assert [options.draw_lifetime_s(drawn) for drawn in (0.0, 0.5, 1.0)] == pytest.approx([540.0, 600.0, 660.0])

@@ -122,9 +122,10 @@ async def withdraw_unused_requests(kv: ClientOperations, keys: FleetKeys) -> Non
     for entry in await kv.get_prefix(keys.requests):
         if entry.lease and not entry.value:
             is_unused = kv.txn().if_(no_machine, Value(entry.key) == b"").then(Delete(entry.key))
-            if not (await is_unused.commit()).succeeded:
+            if (await is_unused.commit()).succeeded:
+                await revoke(kv, entry.lease)
+            elif await kv.count(keys.machines):
                 return
-            await revoke(kv, entry.lease)
 
 
 @dataclass
