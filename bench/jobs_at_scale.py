@@ -94,8 +94,8 @@ async def fill(cluster: Cluster, kept: int) -> list[int]:
         for _ in range(20):
             await jobs.submit("train", keep_failed=KEEP_S)
             await (await jobs.claim()).fail("no such file", retry=False)
-        await jobs.submit_all([raftkv.NewJob("train", after=KEEP_S)] * OWN_LEASES_MAX)
-        delayed = [await jobs.submit("train", job_id=f"original-{each}s", after=each) for each in DELAYS_S]
+        await jobs.submit_all([raftkv.NewJob("train", delay=KEEP_S)] * OWN_LEASES_MAX)
+        delayed = [await jobs.submit("train", job_id=f"original-{each}s", delay=each) for each in DELAYS_S]
         stored = (await kv.range(prefix=QUEUE + "/")).kvs
         kept_job, *delayed_jobs = (
             Original(job.id, job.order, [each for each in stored if each.key.endswith(b"/" + job.id.encode())])
@@ -253,7 +253,7 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
         read_pages = await open_console(stack, restarted)
 
         async def claim(number: int) -> None:
-            await jobs.release(f"held-{number}")
+            await jobs.unblock(f"held-{number}")
             await done.get()
 
         async def wait(_: int) -> None:
@@ -280,7 +280,7 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
         await meter.row("the workers start", lambda _: start_workers(stack, cluster, workers, done), 1)
         await meter.row("an idle second", lambda _: asyncio.sleep(1), 4)
         await meter.row("submit", lambda number: jobs.submit("train", job_id=f"held-{number}", hold=True, keep=KEEP_S))
-        await meter.row("submit with a delay", lambda _: jobs.submit("train", after=DELAYS_S[-1]))
+        await meter.row("submit with a delay", lambda _: jobs.submit("train", delay=DELAYS_S[-1]))
         await meter.row("release, claim and complete", claim)
         await meter.row("submit and wait", wait)
         await meter.row("five lists of 10 jobs", list_jobs, 20)

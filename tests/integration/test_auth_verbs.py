@@ -66,6 +66,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job heartbeat": (KEYS, "1 2 --queue a/jobs"),
     "job complete": (KEYS, "1 2 --queue a/jobs"),
     "job fail": (KEYS, "1 2 --queue a/jobs"),
+    "job unblock": (KEYS, "1 --queue a/jobs"),
     "job release": (KEYS, "1 --queue a/jobs"),
     "job nack": (KEYS, "1 2 --queue a/jobs"),
     "job cancel": (KEYS, "1 --queue a/jobs"),

@@ -61,13 +61,13 @@ from raftkv_cli.spec import (
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
-DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
+DURATIONS = ("--run-limit", "--progress-limit", "--every", "--keep", "--keep-failed")
 PRIORITY = integer_at_least(-(10**9), 10**9)
 TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
 GRACE = grace_option("the claim is lost").of("claim")
 CHANGED = {
     "cancel": "waits or runs",
-    "release": "waits for its release, a time or other jobs",
+    **dict.fromkeys(("unblock", "release"), "is on hold, or waits for a time or other jobs"),
     "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
@@ -194,7 +194,8 @@ def payloads_of(call: Call) -> list[str]:
 
 
 def submit(call: Call) -> None:
-    call.at_most_one("--after", "--at")
+    delay_option = call.at_most_one("--delay", "--after", "--at")
+    retry_delay_option = call.at_most_one("--retry-delay", "--pause")
     call.at_most_one("--sweep", "--id")
     call.at_most_one("--sweep", "--lines")
     payloads, job_id, name = payloads_of(call), call.text("--id"), call.text("--sweep")
@@ -216,7 +217,8 @@ def submit(call: Call) -> None:
         "needs_labels": labels_in(call, "--needs-label"),
         "follows_labels": labels_in(call, "--follows-label"),
         "max_failures": call.number("--max-failures"),
-        "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
+        "delay": max(call.seconds("--at") - time(), 0.0) if delay_option == "--at" else call.seconds(delay_option),
+        "retry_delay": call.seconds(retry_delay_option),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
     numbered = [f"{job_id}.{n}" if job_id and call.flag("--lines") else job_id for n in range(1, len(payloads) + 1)]
@@ -456,7 +458,7 @@ def nack(call: Call) -> None:
 
 
 def change(call: Call) -> int:
-    """cancel, release, retry or remove: one job, or all that the options choose. Exit code 3 if there is none."""
+    """cancel, unblock, retry or remove: one job, or all that the options choose. Exit code 3 if there is none."""
     action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--sweep", "--owner"} & call.options.keys()
     if bool(chosen_by) == ("ID" in call.arguments):
         raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")
@@ -547,7 +549,8 @@ ACTIONS = {
             *("--sweep", "--needs-label", "--follows-label", "--max-failures"),
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
             *("--cron", "--zone", "--missed"),
-            *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
+            *("--delay", "--retry-delay", "--after", "--pause"),
+            *("--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
             *("--tenant", "--class"),
             *("--directory", "--env"),
         ),
@@ -571,7 +574,7 @@ ACTIONS = {
     "nack": Action(nack, ("ID", "TOKEN"), options=("--delay",)),
     **{
         name: Action(change, (), ("ID",), options=("--state", "--label", "--sweep", "--owner"))
-        for name in ("cancel", "release", "retry", "remove")
+        for name in ("cancel", "unblock", "retry", "remove", "release")  # release is the older name of unblock
     },
     "prioritize": Action(prioritize, ("ID", "PRIORITY")),
     "pause": Action(pause),
@@ -607,8 +610,9 @@ VERB = Verb(
     arguments=(
         Argument(
             "ACTION",
-            "submit, list, show, work, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, "
-            "prioritize, watch, wait, pause, resume, workers, drain or reinstate",
+            "submit, list, show, work, claim, heartbeat, complete, fail, nack, cancel, unblock, retry, remove, "
+            "prioritize, watch, wait, pause, resume, workers, drain or reinstate "
+            "(release is the older name of unblock)",
         ),
         Argument(
             "NAME",
@@ -658,7 +662,8 @@ VERB = Verb(
         Option("--lines", "submit: submit a job for each line of standard input; --id ID names them ID.1, ID.2 ..."),
         Option(
             "--label",
-            "submit: labels of the job; list, cancel, release, retry, remove, wait: all jobs with these labels",
+            "submit: labels of the job; list, cancel, unblock, release, retry, remove, wait: "
+            "all jobs with these labels",
             "NAME=VALUE,...",
         ),
         Option(
@@ -694,11 +699,20 @@ VERB = Verb(
             convert=short_name,
         ),
         Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=short_name),
-        Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=short_name),
+        Option(
+            "--owner",
+            "list, cancel, unblock, release, retry, remove: all jobs of this owner",
+            "NAME",
+            convert=short_name,
+        ),
         Option("--reason", "drain: why; `workers` and the console show it", "TEXT"),
         Option("--force", "drain: also a machine that no queue knows, as one that is down"),
-        Option("--hold", "submit: keep the job on hold until `release ID`"),
-        duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
+        Option("--hold", "submit: keep the job on hold until `unblock ID`"),
+        duration_option(
+            "--delay",
+            "submit: queue the job after this time, as 90, 10m, 2h or 7d; nack: let the job wait so long "
+            "(default: none)",
+        ),
         Option(
             "--at",
             "submit: queue the job at this local time, as 23:30 (the next one) or 2030-12-31T23:30",
@@ -720,7 +734,7 @@ VERB = Verb(
         Option("--needs", "submit: queue the job when these jobs have succeeded", "ID,..."),
         Option("--follows", "submit: queue the job when these jobs have ended, also without success", "ID,..."),
         duration_option(
-            "--pause", "submit: time between a failed attempt and the next one, doubled each time (default: none)"
+            "--retry-delay", "submit: time between a failed attempt and the next one, doubled each time (default: none)"
         ),
         duration_option(
             "--keep", "submit: remove the job so long after it has succeeded or was cancelled (default: never)"
@@ -728,12 +742,11 @@ VERB = Verb(
         duration_option(
             "--keep-failed", "submit: remove the job so long after it has failed or timed out (default: never)"
         ),
-        duration_option("--delay", "nack: let the job wait so long (default: none)"),
         Option("--link", "heartbeat: where to see more, such as the URL of a log; `list` and `watch` show it", "URL"),
         Option("--limit", "list: print only so many jobs, the oldest", "NUMBER", convert=integer_at_least(1)),
         Option(
             "--state",
-            "list, cancel, release, retry, remove: all jobs in this state",
+            "list, cancel, unblock, release, retry, remove: all jobs in this state",
             "STATE",
             convert=OneOf(*STATES),
         ),
@@ -763,13 +776,15 @@ VERB = Verb(
         duration_option("--idle-timeout", "work: end when no job has run for so long (default: never)"),
         LEFTOVERS.of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
+        duration_option("--after", "submit: the older name of --delay"),
+        duration_option("--pause", "submit: the older name of --retry-delay"),
     ),
     examples=(
         ("raftkv job submit 'train --config a.yaml' --attempts 5 --run-limit 3600", "prints the id of the job"),
         ("raftkv job submit -- train --name 'my run'", "a command line, without further quotes"),
         ("raftkv job work --queue train,eval --logs /var/log/jobs", "runs jobs on this machine until it is stopped"),
         ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
-        ("raftkv job submit merge --needs a,b,c --pause 1m", "runs when a, b and c have succeeded"),
+        ("raftkv job submit merge --needs a,b,c --retry-delay 1m", "runs when a, b and c have succeeded"),
         ("raftkv job submit train --resources gpu=a100 --run-limit 2h --retry-timed-out", "for workers that have one"),
         ("raftkv job submit --sweep lr commands.txt --max-failures 10", "a job for each line"),
         ("raftkv job wait --sweep lr", "shows the progress; exit code 0 if all have succeeded"),

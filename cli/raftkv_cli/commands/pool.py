@@ -48,7 +48,7 @@ SETTINGS = {
     "--staleness-weight": "staleness_weight",
     "--max-wait": "max_wait",
     "--max-run": "max_run",
-    "--notice": "grace",
+    "--notice": "notice",
     "--backfill": "backfill",
     "--weight-max": "weight_max",
 }
@@ -260,7 +260,7 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
     except RaftKVError:
         pools = []  # to read a pool can take more permissions than to use it
     run_seconds = min(filter(None, [call.seconds("--max-run"), *(pool["max_run"] for pool in pools)]), default=0.0)
-    if not run_seconds or any(pool["grace"] for pool in pools):
+    if not run_seconds or any(pool["notice"] for pool in pools):
         return TimeLimit(grant.preempted, lambda: before(grant.ends_in or 0.0))
     grace_seconds = min(call.seconds("--grace", GRACE_SECONDS), run_seconds / 4)
     return TimeLimit(grant.preempted, lambda: before(grace_seconds), run_seconds - grace_seconds)

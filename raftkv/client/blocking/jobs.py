@@ -129,7 +129,7 @@ class Jobs(WorkQueue):
         workers: int = 1,
         labels: Mapping[str, str] | None = None,
         hold: bool = False,
-        after: float = 0.0,
+        delay: float | None = None,
         every: float = 0.0,
         cron: str = "",
         zone: str = "",
@@ -139,7 +139,7 @@ class Jobs(WorkQueue):
         needs_labels: Mapping[str, str] | None = None,
         follows_labels: Mapping[str, str] | None = None,
         max_failures: int = 0,
-        pause: float = 0.0,
+        retry_delay: float | None = None,
         keep: float = 0.0,
         keep_failed: float = 0.0,
         retry_timed_out: bool = False,
@@ -149,6 +149,8 @@ class Jobs(WorkQueue):
         priority_class: str = "",
         directory: str | os.PathLike[str] = "",
         env: Mapping[str, object] | None = None,
+        after: float = 0.0,
+        pause: float = 0.0,
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
@@ -168,7 +170,7 @@ class Jobs(WorkQueue):
                 workers=workers,
                 labels=labels,
                 hold=hold,
-                after=after,
+                delay=delay,
                 every=every,
                 cron=cron,
                 zone=zone,
@@ -178,7 +180,7 @@ class Jobs(WorkQueue):
                 needs_labels=needs_labels,
                 follows_labels=follows_labels,
                 max_failures=max_failures,
-                pause=pause,
+                retry_delay=retry_delay,
                 keep=keep,
                 keep_failed=keep_failed,
                 retry_timed_out=retry_timed_out,
@@ -188,6 +190,8 @@ class Jobs(WorkQueue):
                 priority_class=priority_class,
                 directory=directory,
                 env=env,
+                after=after,
+                pause=pause,
             )
         )
 
@@ -203,12 +207,15 @@ class Jobs(WorkQueue):
         """
         return run(self._async.submit_all(jobs))
 
-    def release(self, job_id: str) -> Job:
+    def unblock(self, job_id: str) -> Job:
         """Queue a job that is on hold, or that waits for a time or for other jobs.
 
         Raises JobNotFound, or JobState when it does not wait.
         """
-        return run(self._async.release(job_id))
+        return run(self._async.unblock(job_id))
+
+    release = unblock
+    """The older name of `unblock`."""
 
     def retry(self, job_id: str) -> Job:
         """Queue a job again that has failed, has timed out or was cancelled. It has all its attempts again.
@@ -272,7 +279,7 @@ class Jobs(WorkQueue):
         labels: Mapping[str, str] | None = None,
         owner: str | None = None,
     ) -> Sequence[str]:
-        """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
+        """Cancel, unblock, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
         A retry starts the count for `max_failures` again. It leaves cancelled recurring jobs alone.

@@ -91,10 +91,11 @@ class Pool(Blocking):
         backfill: bool | None = None,
         max_wait: float | None = None,
         max_run: float | None = None,
-        grace: float | None = None,
+        notice: float | None = None,
         share: bool | None = None,
         tenant_weights: Mapping[str, int] | None = None,
         weight_max: int | None = None,
+        grace: float | None = None,
     ) -> None:
         """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
 
@@ -121,10 +122,11 @@ class Pool(Blocking):
                 backfill=backfill,
                 max_wait=max_wait,
                 max_run=max_run,
-                grace=grace,
+                notice=notice,
                 share=share,
                 tenant_weights=tenant_weights,
                 weight_max=weight_max,
+                grace=grace,
             )
         )
 

@@ -33,6 +33,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
     FencingTokenStale,
+    InvalidRequest,
     LeaseNotFound,
     LockLost,
     NotAcquired,
@@ -64,7 +65,7 @@ WITHDRAW_S = 1.0
 Amounts = Mapping[str, int]
 Granted = tuple[Revision, Mapping[str, str]]
 """The token of a grant, or 0 while the request waits, and its machines."""
-_MILLISECONDS = ("max_wait", "max_run", "grace")
+_MILLISECONDS = ("max_wait", "max_run")
 _MAPS = ("capacity", "classes", "quotas", "machines")
 
 
@@ -81,10 +82,11 @@ class PoolSettings(TypedDict, total=False):
     backfill: bool | None
     max_wait: float | None
     max_run: float | None
-    grace: float | None
+    notice: float | None
     share: bool | None
     tenant_weights: Mapping[str, int | None] | None
     weight_max: int | None
+    grace: float | None
 
 
 class PoolInfo(NamedTuple):
@@ -220,6 +222,10 @@ def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name in _MILLISECONDS:
             found[f"{name}_ms"] = milliseconds(value, name)
+        elif name in ("notice", "grace"):  # the cluster stores the notice period under its older name
+            notice_ms = milliseconds(value, name)
+            if found.setdefault("grace_ms", notice_ms) != notice_ms:
+                raise InvalidRequest("grace is the older name of notice: give only one of them")
         elif name in ("quotas", "machines"):
             found[name] = {each: None if amounts is None else dict(amounts) for each, amounts in value.items()}
         else:
@@ -245,6 +251,8 @@ def pool_info(row: Mapping[str, Any]) -> PoolInfo:
     settings = {
         name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in rest.items()
     }
+    if "grace" in settings:
+        settings["notice"] = settings["grace"]
     return PoolInfo(row["name"], row["capacity"], row["used"], row["granted"], row["waiting"], settings)
 
 
@@ -427,10 +435,11 @@ class AsyncPool(Remade):
         backfill: bool | None = None,
         max_wait: float | None = None,
         max_run: float | None = None,
-        grace: float | None = None,
+        notice: float | None = None,
         share: bool | None = None,
         tenant_weights: Mapping[str, int] | None = None,
         weight_max: int | None = None,
+        grace: float | None = None,
     ) -> None:
         """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
 
@@ -447,8 +456,8 @@ class AsyncPool(Remade):
         """
         settings: dict[str, Any] = {"capacity": capacity, "machines": machines, "threshold": threshold}
         settings |= {"age_weight": age_weight, "staleness_weight": staleness_weight, "classes": classes}
-        settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "grace": grace}
-        settings |= {"share": share, "tenant_weights": tenant_weights, "weight_max": weight_max}
+        settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "notice": notice}
+        settings |= {"share": share, "tenant_weights": tenant_weights, "weight_max": weight_max, "grace": grace}
         await self._configure(settings_in_ms(settings), create=True, replace=False)
 
     async def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
@@ -462,6 +471,14 @@ class AsyncPool(Remade):
         InvalidRequest (also for the removal of something that does not exist), PoolBusy when a pool with grants is to
         get its first machines, or Unsupported if a setting needs newer members.
         """
+        notice, grace = settings.get("notice"), settings.get("grace")
+        if notice is not None and grace is not None and notice != grace:
+            # A program that edits the settings from `info` passes both names. The value that it has changed counts.
+            current = (await self.info()).settings["notice"]
+            if grace == current:
+                settings["grace"] = None
+            elif notice == current:
+                settings["notice"] = None
         await self._configure(settings_in_ms(settings), create=False, replace=replace)
 
     async def _configure(self, changes: dict[str, Any], *, create: bool, replace: bool) -> None:

@@ -371,5 +371,5 @@ async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:
         return await queue_items.change(call, name, from_id(job_id), action)
     text = from_id(job_id).decode(errors="replace")
     jobs = AsyncJobs(call.kv, name, worker=f"console {call.caller.user or ''}".strip())
-    await {"cancel": jobs.cancel, "retry": jobs.retry, "release": jobs.release}[action](text)
+    await {"cancel": jobs.cancel, "retry": jobs.retry, "release": jobs.unblock}[action](text)
     return await show(call, queue_id, job_id)

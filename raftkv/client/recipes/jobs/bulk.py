@@ -17,10 +17,11 @@ from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare
 from raftkv.errors import JobNotFound, RequestTooLarge, TooManyOperations
 
-Action = Literal["cancel", "release", "retry", "remove"]
+Action = Literal["cancel", "unblock", "retry", "remove", "release"]
+"""The action "release" is the older name of "unblock"."""
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "cancel": lambda job: not job.has_ended,
-    "release": lambda job: job.state == SUBMITTED and not job.is_recurring,
+    "unblock": lambda job: job.state == SUBMITTED and not job.is_recurring,
     "retry": lambda job: job.state in RETRIED and not job.is_recurring,
     "remove": lambda job: job.has_ended,
 }
@@ -51,7 +52,7 @@ class BulkChange:
         self._note = note
         self._conditions = conditions
         self._table = table
-        self._action = action
+        self._action = "unblock" if action == "release" else action
         self._who = who
         self._batch_jobs = BATCH_JOBS_MAX
         self._changed: dict[str, int] = {}
@@ -133,7 +134,7 @@ class BulkChange:
     async def _changes(self, jobs: Sequence[Job]) -> list[Change]:
         if self._action == "cancel":
             return [Change(job, job.cancelled(self._who, self._note(job))) for job in jobs]
-        if self._action == "release":
+        if self._action == "unblock":
             return [Change(job, job.released(self._who)) for job in jobs]
         known, changes = await read_dependencies(self._table, jobs), []
         for job in jobs:

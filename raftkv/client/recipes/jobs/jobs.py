@@ -335,7 +335,7 @@ class AsyncJobs(AsyncWorkQueue):
         workers: int = 1,
         labels: Mapping[str, str] | None = None,
         hold: bool = False,
-        after: float = 0.0,
+        delay: float | None = None,
         every: float = 0.0,
         cron: str = "",
         zone: str = "",
@@ -345,7 +345,7 @@ class AsyncJobs(AsyncWorkQueue):
         needs_labels: Mapping[str, str] | None = None,
         follows_labels: Mapping[str, str] | None = None,
         max_failures: int = 0,
-        pause: float = 0.0,
+        retry_delay: float | None = None,
         keep: float = 0.0,
         keep_failed: float = 0.0,
         retry_timed_out: bool = False,
@@ -355,6 +355,8 @@ class AsyncJobs(AsyncWorkQueue):
         priority_class: str = "",
         directory: str | os.PathLike[str] = "",
         env: Mapping[str, object] | None = None,
+        after: float = 0.0,
+        pause: float = 0.0,
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
@@ -373,7 +375,7 @@ class AsyncJobs(AsyncWorkQueue):
             workers=workers,
             labels=labels,
             hold=hold,
-            after=after,
+            delay=delay,
             every=every,
             cron=cron,
             zone=zone,
@@ -383,7 +385,7 @@ class AsyncJobs(AsyncWorkQueue):
             needs_labels=needs_labels,
             follows_labels=follows_labels,
             max_failures=max_failures,
-            pause=pause,
+            retry_delay=retry_delay,
             keep=keep,
             keep_failed=keep_failed,
             retry_timed_out=retry_timed_out,
@@ -393,6 +395,8 @@ class AsyncJobs(AsyncWorkQueue):
             priority_class=priority_class,
             directory=directory,
             env=env,
+            after=after,
+            pause=pause,
         )
         return (await self.submit_all([job]))[0]
 
@@ -408,12 +412,15 @@ class AsyncJobs(AsyncWorkQueue):
         """
         return await self._submitter.submit(jobs, self._worker)
 
-    async def release(self, job_id: str) -> Job:
+    async def unblock(self, job_id: str) -> Job:
         """Queue a job that is on hold, or that waits for a time or for other jobs.
 
         Raises JobNotFound, or JobState when it does not wait.
         """
         return await self._table.change(job_id, lambda job: job.released(self._worker))
+
+    release = unblock
+    """The older name of `unblock`."""
 
     async def retry(self, job_id: str) -> Job:
         """Queue a job again that has failed, has timed out or was cancelled. It has all its attempts again.
@@ -494,13 +501,13 @@ class AsyncJobs(AsyncWorkQueue):
         labels: Mapping[str, str] | None = None,
         owner: str | None = None,
     ) -> Sequence[str]:
-        """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
+        """Cancel, unblock, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
         A retry starts the count for `max_failures` again. It leaves cancelled recurring jobs alone.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
-        if action not in IS_POSSIBLE:
+        if action not in IS_POSSIBLE and action != "release":
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
         if state is None and not labels and not owner:
             raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")

@@ -173,6 +173,11 @@ class Job:
         return json.loads(self.payload)
 
     @property
+    def retry_delay(self) -> float:
+        """The seconds between the first failed attempt and the next attempt. `pause` is the older name."""
+        return self.pause
+
+    @property
     def has_ended(self) -> bool:
         return self.state in ENDED
 
@@ -317,11 +322,11 @@ class Job:
         """
         if self.state != SUBMITTED:
             raise JobState(
-                f"job {self.id!r} cannot be released: it is {self.state}, not on hold", details={"state": self.state}
+                f"job {self.id!r} cannot be unblocked: it is {self.state}, not on hold", details={"state": self.state}
             )
         if self.is_recurring:
             raise JobState(
-                f"job {self.id!r} cannot be released: it only creates other jobs", details={"state": self.state}
+                f"job {self.id!r} cannot be unblocked: it only creates other jobs", details={"state": self.state}
             )
         return self.moved(QUEUED, who, starts=0.0, waits_for=[])
 

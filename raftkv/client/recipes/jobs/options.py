@@ -2,7 +2,7 @@
 
 import json
 import os
-from dataclasses import KW_ONLY, dataclass, fields, replace
+from dataclasses import KW_ONLY, InitVar, dataclass, fields, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
 
@@ -25,7 +25,7 @@ RUNS_COMMANDS: Final = {"raftkv.runs": "commands"}
 """The resource of the workers that use the directory and the variables of a job."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class NewJob:
     """A job to submit. All times are in seconds, and 0 is none.
 
@@ -90,49 +90,73 @@ class NewJob:
     directory: str | os.PathLike[str] = ""
     env: Mapping[str, object] | None = None
 
-    if TYPE_CHECKING:  # the argument `payload` has a wider type than the attribute
+    if not TYPE_CHECKING:
+        # `dataclasses.replace` reads each field and InitVar from the old object and passes it to the constructor. So
+        # this one tells the constructor which values were copied, and which ones the caller has given.
+        _original: InitVar[object] = property(lambda self: self)
 
-        def __init__(
-            self,
-            payload: Payload,
-            *,
-            job_id: str = "",
-            priority: int = 0,
-            attempts: int = 3,
-            run_limit: float = 0.0,
-            workers: int = 1,
-            labels: Mapping[str, str] | None = None,
-            hold: bool = False,
-            after: float = 0.0,
-            every: float = 0.0,
-            cron: str = "",
-            zone: str = "",
-            missed: str = "",
-            needs: Sequence[str] = (),
-            follows: Sequence[str] = (),
-            needs_labels: Mapping[str, str] | None = None,
-            follows_labels: Mapping[str, str] | None = None,
-            max_failures: int = 0,
-            pause: float = 0.0,
-            keep: float = 0.0,
-            keep_failed: float = 0.0,
-            retry_timed_out: bool = False,
-            progress_limit: float = 0.0,
-            resources: Mapping[str, object] | None = None,
-            tenant: str = "",
-            priority_class: str = "",
-            directory: str | os.PathLike[str] = "",
-            env: Mapping[str, object] | None = None,
-        ) -> None: ...
+    def __init__(
+        self,
+        payload: Payload,
+        *,
+        job_id: str = "",
+        priority: int = 0,
+        attempts: int = 3,
+        run_limit: float = 0.0,
+        workers: int = 1,
+        labels: Mapping[str, str] | None = None,
+        hold: bool = False,
+        delay: float | None = None,
+        every: float = 0.0,
+        cron: str = "",
+        zone: str = "",
+        missed: str = "",
+        needs: Sequence[str] = (),
+        follows: Sequence[str] = (),
+        needs_labels: Mapping[str, str] | None = None,
+        follows_labels: Mapping[str, str] | None = None,
+        max_failures: int = 0,
+        retry_delay: float | None = None,
+        keep: float = 0.0,
+        keep_failed: float = 0.0,
+        retry_timed_out: bool = False,
+        progress_limit: float = 0.0,
+        resources: Mapping[str, object] | None = None,
+        tenant: str = "",
+        priority_class: str = "",
+        directory: str | os.PathLike[str] = "",
+        env: Mapping[str, object] | None = None,
+        after: float = 0.0,
+        pause: float = 0.0,
+        _original: "NewJob | None" = None,
+    ) -> None:
+        # The fields keep the older names, which pickles and the results of `dataclasses.asdict` have.
+        if delay is not None:
+            after = _under_new_name("delay", delay, "after", after, _original)
+        if retry_delay is not None:
+            pause = _under_new_name("retry_delay", retry_delay, "pause", pause, _original)
+        arguments = locals()
+        vars(self).update({name: arguments[name] for name in _FIELD_NAMES})  # the class is frozen
+        self.__post_init__()
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, *_: object) -> None:
         object.__setattr__(self, "payload", _payload_text(self.payload))
+
+    @property
+    def delay(self) -> float:
+        """The seconds for which the job waits before it is queued. `after` is the older name."""
+        return self.after
+
+    @property
+    def retry_delay(self) -> float:
+        """The seconds between the first failed attempt and the next attempt. `pause` is the older name."""
+        return self.pause
 
     def made(self, job_id: str) -> Job:
         """The job with this id, which nobody has submitted yet. Raises InvalidRequest."""
         job_model.check_id(job_id)
         self._check()
-        starts_in = self.after or self.every
+        starts_in = self.delay or self.every
         needs, follows = {*self.needs, *entry_for(self.needs_labels)}, {*self.follows, *entry_for(self.follows_labels)}
         job = Job(
             job_id,
@@ -142,7 +166,7 @@ class NewJob:
             run_limit=float(self.run_limit),
             workers=as_integer(self.workers, "workers"),
             labels=job_model.as_labels(self.labels),
-            pause=float(self.pause),
+            pause=float(self.retry_delay),
             keep=float(self.keep),
             needs=sorted(needs),
             waits_for=sorted(needs | follows),
@@ -164,14 +188,14 @@ class NewJob:
         elif self.zone or self.missed:
             raise InvalidRequest("zone and missed need a cron")
         if self.hold and not job.is_on_hold:
-            raise InvalidRequest("hold cannot be combined with after, every, cron, needs or follows")
+            raise InvalidRequest("hold cannot be combined with delay (or after), every, cron, needs or follows")
         if job.is_recurring and (self.needs_labels or self.follows_labels):
             raise InvalidRequest("a recurring job cannot have needs_labels or follows_labels")
         return _checked_size(job)
 
     def _with_cron(self, job: Job) -> Job:
-        if self.after or self.every or self.follows:
-            raise InvalidRequest("cron cannot be combined with after, every or follows")
+        if self.delay or self.every or self.follows:
+            raise InvalidRequest("cron cannot be combined with delay (or after), every or follows")
         if len(job.needs) > CRON_NEEDS_MAX:
             raise InvalidRequest(f"a job with cron can need at most {CRON_NEEDS_MAX} others, not {len(job.needs)}")
         zone, missed = self.zone or "UTC", self.missed or "once"
@@ -217,6 +241,7 @@ class NewJob:
             raise InvalidRequest("max_failures needs labels: it counts the failures of the jobs with the same labels")
 
 
+_FIELD_NAMES: Final = tuple(each.name for each in fields(NewJob))
 _options_of: Final = attrgetter(*(option.name for option in fields(NewJob) if option.kw_only))
 _DEFAULT_OPTIONS: Final = tuple(option.default for option in fields(NewJob) if option.kw_only)
 _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
@@ -225,6 +250,19 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 def plain_job(job_id: str, payload: Payload) -> Job:
     """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
     return _checked_size(Job(job_id, _payload_text(payload)))
+
+
+def _under_new_name(name: str, seconds: float, old_name: str, old_seconds: float, original: NewJob | None) -> float:
+    """Check a duration that was given under its new name, and return it.
+
+    `original` is the job that `dataclasses.replace` is copying, if any. Raises InvalidRequest if the caller has also
+    given another value under the older name.
+    """
+    check_duration(seconds, name)
+    not_given = 0.0 if original is None else getattr(original, old_name)
+    if old_seconds not in (not_given, seconds):
+        raise InvalidRequest(f"{old_name} is the older name of {name}: give only one of them")
+    return seconds
 
 
 def _checked_name(name: object, what: str) -> str:

@@ -186,4 +186,4 @@ def _why_submitted(job: Job) -> str:
     if job.starts:
         who = "Its last attempt failed, and the next one" if job.attempt else "It"
         return f"{who} starts in {max(0, round(job.starts - time()))} s."
-    return "It is on hold until somebody releases it."
+    return "It is on hold until somebody unblocks it."

@@ -11,7 +11,7 @@ from raftkv.errors import ConfigError, InvalidRequest
 from tests.unit.client.recipes.test_pickling import MADE
 
 SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "after", "every", "pause", "keep"}
-SECONDS |= {"max_wait", "max_run", "grace"}
+SECONDS |= {"max_wait", "max_run", "grace", "notice", "delay", "retry_delay"}
 SKIPPED = {"proclaim", "leave", "lead"}  # they raise NotHeld; `lead` is a block, which begins with `campaign`
 ARGUMENTS = {
     "handler": lambda claim: None,

@@ -43,7 +43,7 @@ const ACTIONS = {
   __proto__: null,
   cancel: ["Cancel job", "Cancel this job?", "If a worker runs it, the worker is told to stop.", "was cancelled", "danger"],
   retry: ["Run again", "Run this job again?", "It is queued, and its attempts are counted from 0.", "is queued again", ""],
-  release: ["Release", "Release this job?", "It is queued now, whatever it waits for.", "is queued", ""],
+  release: ["Unblock", "Unblock this job?", "It is queued now, whatever it waits for.", "is queued", ""],
 };
 
 export function Queues({ parts: [queue, job], query }) {

@@ -62,7 +62,7 @@ async def test_waiting_for_something_else(worker, cluster):
     await jobs.submit("x", job_id="hourly", every=3600)
     cluster.advance(20)
     assert [await jobs.explain(name) for name in ("held", "merge", "later", "hourly")] == [
-        "It is on hold until somebody releases it.",
+        "It is on hold until somebody unblocks it.",
         "It waits until held has succeeded.",
         "It starts in 40 s.",
         "It does not run itself: a new job is made of it each time its interval has passed.",
