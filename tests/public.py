@@ -8,7 +8,7 @@ import raftkv.testing
 
 NOT_FOR_PROGRAMS = {
     "Job": """at_revision begun cancelled failed given_back given_up has_entry is_same moved pack partly_completed
-        prioritized released remarked retried signed stalled succeeded timed_out without_need without_wait""",
+        prioritized released remarked retried signed stalled submitted succeeded timed_out without_need without_wait""",
     "NewJob": "made",
     "Cluster": "add answer close end_lease expect pass_time pass_time_async remove set_clocks take_over wait watch",
     **dict.fromkeys(["Watch", "AsyncWatch"], "abandon"),

@@ -1,4 +1,4 @@
-"""Sweeps on the command line: their jobs from the lines of a file, their summary, and their progress."""
+"""Sweeps on the command line: a job for each line of a file, the summary of these jobs, and their progress."""
 
 import os
 import sys
@@ -15,9 +15,9 @@ from raftkv_cli.spec import Failed
 
 BAR_WIDTH = 24
 LINES = 10
-"""Without a terminal, the progress is reported after each such part of the jobs."""
+"""Without a terminal, a line is printed each time another 1/LINES of the jobs has ended."""
 IDLE_S = 5.0
-"""When no job has run for so long, the reason is reported."""
+"""When no job has run for this long, the reason is printed."""
 
 
 def commands_in(text: str) -> list[str]:
@@ -36,7 +36,7 @@ def commands_in(text: str) -> list[str]:
 
 
 def job_ids(sweep: str, payloads: Sequence[str]) -> list[str]:
-    """An id for each payload that stays the same when lines are added, removed or moved."""
+    """Derives each id from the payload's hash, so that it stays the same when lines are added, removed or moved."""
     from hashlib import blake2b
 
     seen: Counter[str] = Counter()
@@ -53,17 +53,17 @@ def summary_document(summary: JobSummary) -> dict[str, Any]:
 
 
 def summary_line(summary: JobSummary) -> str:
-    """As `40 of 100 ended: 38 succeeded, 2 failed, 8 running, 52 queued`."""
+    """Formats a summary, such as `40 of 100 ended: 38 succeeded, 2 failed, 8 running, 52 queued`."""
     order = ("succeeded", "failed", "timed_out", "cancelled", "unknown", "blocked", "running", "queued", "submitted")
     counts = ", ".join(f"{count} {state}" for state in order if (count := getattr(summary, state)))
     return f"{summary.ended} of {summary.total} ended" + (f": {counts}" if counts else "")
 
 
 def with_bar(summary: JobSummary) -> str:
-    """The line behind a bar, which has # for successes, x for other ends, and > for running jobs."""
+    """The summary line after a progress bar, which has # for successes, x for other ends, and > for running jobs."""
     total = max(summary.total, 1)
     ended = BAR_WIDTH * summary.ended // total
-    # One failure among thousands of jobs still gets a place.
+    # Round up, so that one failure among thousands of jobs still shows in the bar.
     bad = -(-BAR_WIDTH * (summary.ended - summary.succeeded) // total)
     running = -(-BAR_WIDTH * summary.running // total)
     bar = "#" * (ended - bad) + "x" * bad + ">" * running
@@ -81,7 +81,8 @@ def why_none_runs(jobs: Jobs, labels: Mapping[str, str]) -> str:
 class ProgressReport:
     """Shows the progress on standard error: one line that is redrawn on a terminal, and a few plain lines otherwise.
 
-    `why` says why no job runs. Another thread calls it, because the wait reports only changes.
+    `why` returns the reason that no job runs. A background thread calls it, because `show` is called only when a job
+    changes.
     """
 
     def __init__(self, why: Callable[[], str] = str) -> None:
@@ -113,6 +114,7 @@ class ProgressReport:
             self._show(summary)
 
     def _explain_once(self) -> None:
+        """Runs in the background thread: prints the reason the first time that no job has run for IDLE_S seconds."""
         while not self._is_over.wait(IDLE_S):
             with self._writing:
                 is_idle = self._summary.total and not (self._has_run or self._summary.running)
@@ -130,6 +132,7 @@ class ProgressReport:
                     return
 
     def _show(self, summary: JobSummary) -> None:
+        # A plain line is printed at each new step, and when the first job has ended without success.
         step = LINES * summary.ended // summary.total, summary.ended > summary.succeeded
         if self._is_redrawn:
             self._draw(with_bar(summary))

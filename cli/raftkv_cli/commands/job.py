@@ -71,7 +71,7 @@ CHANGED = {
     "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
-"""Which jobs an action on many changes, for messages."""
+"""For each bulk action, which jobs it applies to. The text ends the message that no job has matched."""
 PATH_BYTES_MAX = 4096
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
@@ -94,6 +94,7 @@ def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
 
 
 def labels(call: Call) -> dict[str, str] | None:
+    """The labels from --label and --sweep, or None without these options. Raises UsageError."""
     found = labels_in(call, "--label")
     if "--sweep" not in call.options:
         return found
@@ -108,7 +109,7 @@ def labels_in(call: Call, option: str) -> dict[str, str] | None:
 
 
 def resources(call: Call) -> dict[str, object]:
-    """A number is an amount, and anything else a text that must be the same."""
+    """Parses --resources. A number is an amount, and any other value is a text that has to match exactly."""
     found: dict[str, object] = {}
     for name, value in named_values(call, "--resources").items():
         try:
@@ -136,7 +137,7 @@ def variable(text: str) -> tuple[str, str]:
 
 
 def directory(text: str) -> str:
-    """A relative path begins where the job is submitted, and ~ is the home directory of the worker."""
+    """Converts --directory. A relative path is resolved here, and ~ is left for the worker to expand."""
     if not text.isprintable() or not 0 < len(text.encode()) <= PATH_BYTES_MAX:
         raise ValueError(f"is not a path of 1 to {PATH_BYTES_MAX} bytes of printable text")
     return text if text.startswith("~") else os.path.abspath(text)
@@ -165,7 +166,7 @@ def duration_option(name: str, text: str) -> Option:
 
 
 def text_of(data: bytes) -> str:
-    """Text of any bytes, which a worker gets unchanged."""
+    """Decodes any bytes without loss, so that `bytes_of` gives the worker the same bytes."""
     return data.decode("utf-8", "surrogateescape")
 
 
@@ -174,7 +175,10 @@ def bytes_of(text: str) -> bytes:
 
 
 def payloads_of(call: Call) -> list[str]:
-    """PAYLOAD, the words after -- as a line for the shell, or each line of a file. Raises UsageError."""
+    """The payloads to submit: PAYLOAD, the words after -- quoted as one shell line, or the lines of the input.
+
+    Raises UsageError, or Failed for a sweep without jobs.
+    """
     words = [call.arguments["PAYLOAD"], *call.rest] if "PAYLOAD" in call.arguments else [*call.rest]
     if "--sweep" in call.options:
         if call.rest:
@@ -252,7 +256,7 @@ def submit(call: Call) -> None:
 
 
 def run_again(call: Call, *which: str) -> str:
-    """The command line for that, for messages."""
+    """A hint for messages, with the `raftkv job retry` command line. `which` is an id, or an option and its value."""
     queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
     what = "it" if len(which) == 1 else "those without success"
     return f"`{shlex.join(['raftkv', 'job', 'retry', *which, *queue])}` runs {what} again"
@@ -285,7 +289,7 @@ def table_row(job: Job) -> tuple[str, ...]:
 
 
 def situation(job: Job) -> str:
-    """What a running job reports, or what another one waits for."""
+    """A short text for tables: the progress that a job has reported, or what a submitted job waits for."""
     if job.state != "submitted":
         return " ".join(filter(None, (job.progress, job.link)))
     if job.waits_for:
@@ -343,12 +347,14 @@ def show_logs(job: Job) -> None:
 def work_on_machine(call: Call) -> None:
     if os.name != "posix":
         raise Failed("work needs Linux or macOS: use `raftkv job claim -- COMMAND` in a loop")
-    from raftkv_cli.job_work import worker  # only now, because the other actions would have to wait for asyncio
+    # Imported late, so that the other actions do not pay for importing asyncio.
+    from raftkv_cli.job_work import worker
 
     worker.work(call, resources(call))
 
 
 def claim(call: Call) -> int:
+    """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
     if call.rest:
         return is_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
@@ -364,7 +370,7 @@ def claim(call: Call) -> int:
 
 
 def work(call: Call) -> int:
-    """Claims a job, runs COMMAND, and reports how that has ended."""
+    """`job claim -- COMMAND`: claims a job, runs COMMAND, and reports its outcome. `job work` is `work_on_machine`."""
     name, waiting = call.key("--queue", "jobs"), f"waiting for a job of {call.text('--queue', 'jobs')}"
     with (
         StopSignals(call.verb) as signals,
@@ -375,7 +381,8 @@ def work(call: Call) -> int:
         if not outcome.stopped_by:
             jobs._expect_back(held.id, held.token)
         try:
-            # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
+            # The exit code does not show whether this process was asked to stop: a stopped training may exit with 0,
+            # and a command that runs `kill 0` exits with 143.
             if outcome.stopped_by:
                 held.nack()
                 say_given_back(call, f"job {held.id}", outcome)
@@ -397,14 +404,14 @@ def work(call: Call) -> int:
 
 
 def reporting_jobs(call: Call) -> Jobs:
-    """The queue, for the report that ends a claim."""
+    """Opens the queue for a report that ends a claim, and notes that the shell worker is expected back."""
     jobs = jobs_of(call)
     jobs._expect_back(*id_and_token(call))
     return jobs
 
 
 def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
-    """Returns how COMMAND has ended, and what it has written to its result file."""
+    """Runs COMMAND, and returns its outcome and what it has written to its result file."""
     with (
         data_variables("RAFTKV_JOB", bytes_of(held.job.payload)) as variables,
         tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder,
@@ -458,7 +465,7 @@ def nack(call: Call) -> None:
 
 
 def change(call: Call) -> int:
-    """cancel, unblock, retry or remove: one job, or all that the options choose. Exit code 3 if there is none."""
+    """cancel, unblock, retry or remove: one job, or all that the options select. Exit code 3 if there is none."""
     action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--sweep", "--owner"} & call.options.keys()
     if bool(chosen_by) == ("ID" in call.arguments):
         raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")

@@ -28,7 +28,7 @@ MACHINES_NAMED_MAX: Final = 5
 
 
 def named_queues(call: Call) -> list[bytes]:
-    """The prefixes of `--queue A,B`; none without the option. Raises UsageError."""
+    """The key prefixes of the queues in `--queue A,B`, or an empty list without the option. Raises UsageError."""
     if "--queue" not in call.options:
         return []
     names = [call.key("--queue")]
@@ -54,6 +54,7 @@ def is_queue(call: Call, name: bytes) -> bool:
 
 
 def drain(call: Call) -> None:
+    """Drains the machine in the queues of --queue, or else in all queues that know it."""
     call.opened.enter_context(warnings_on_stderr(call.verb))
     machine, named = machine_named(call.arguments["MACHINE"]), named_queues(call)
     kv = blocking(call.client)
@@ -67,6 +68,7 @@ def drain(call: Call) -> None:
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     if not set(own).intersection(named or own) and not call.flag("--force"):
         raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
+    # The queues that --queue leaves out although the machine works on them.
     others = [prefix for prefix in own if named and prefix not in named and machine in queues[prefix].working]
     if undrained := [prefix for prefix in others if machine not in queues[prefix].drained]:
         if "--wait" in call.options:
@@ -92,7 +94,8 @@ def reinstate(call: Call) -> None:
     worker, named, kv = call.arguments["WORKER"], named_queues(call), blocking(call.client)
     machine = machine_of(shortened(worker, NAME_BYTES_MAX))
     queues: dict[bytes, QueueMachines] = {}
-    with suppress(PermissionDenied):  # the write says so, if it lacks the right, too
+    # If the user also lacks the right to write, `reinstate` below reports that.
+    with suppress(PermissionDenied):
         queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
     for prefix in named or own or [DEFAULT_QUEUE]:
@@ -103,7 +106,7 @@ def reinstate(call: Call) -> None:
 
 
 def unknown(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMachines]) -> str:
-    """Says that none of the `named` queues knows the machine, or none at all, and what may have been meant."""
+    """The message that the `named` queues (or all queues) do not know the machine, with a suggestion."""
     text = f"{machine!r} has no worker and is not drained in {listed(named) or 'any queue that you may read'}"
     if own := [prefix for prefix, machines in queues.items() if machine in machines.known]:
         return f"{text} (did you mean --queue {listed(own)}?)"
@@ -118,7 +121,7 @@ def workers(call: Call) -> None:
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
     absent = drained.keys() - {worker.machine for worker in found}
     found = sorted([*found, *(Worker(name, name, {}, [], 0, False) for name in absent)], key=lambda one: one.name)
-    # Only `job work` counts what its jobs use, those of its other queues included.
+    # Only machines of `job work` report the resources in use. These include the jobs of their other queues.
     records = run(read_machines(blocking(call.client), prefix_of(call.key("--queue", "jobs"))))
     in_use = {one.name: used_of(one) for one in records.values()}
     documents: list[dict[str, Any]] = []
@@ -139,7 +142,7 @@ def workers(call: Call) -> None:
 
 
 def silent_workers(call: Call, job: Job) -> list[str]:
-    """The workers of a job that runs under `job work` whose presence has ended."""
+    """For a job that runs under `job work`: its workers whose presence lease has ended, as they do not answer."""
     if job.state != RUNNING or not job.history or "amounts" not in job.history[-1]:
         return []
     records = run(read_machines(blocking(call.client), prefix_of(call.key("--queue", "jobs"))))

@@ -1,6 +1,4 @@
-"""`raftkv pool create|set|list|machines|acquire|release|queue|explain|delete`: pools of machines, memory and licences,
-shared by priority.
-"""
+"""`raftkv pool`: pools of resources such as machines, memory and licences, which are shared by priority."""
 
 import os
 import re
@@ -62,7 +60,7 @@ REMOVALS = {
 
 
 def amounts(text: str) -> dict[str, int]:
-    """From `gpu=2,mem=64`. Raises UsageError."""
+    """Parses `gpu=2,mem=64`. Raises UsageError."""
     found: dict[str, int] = {}
     for part in split_list(text):
         name, equals, number = part.partition("=")
@@ -73,7 +71,7 @@ def amounts(text: str) -> dict[str, int]:
 
 
 def named_amounts(text: str, option: str) -> dict[str, dict[str, int]]:
-    """From `licences:matlab=1;disks:gb=5`. Raises UsageError."""
+    """Parses `licences:matlab=1;disks:gb=5`. Raises UsageError."""
     found: dict[str, dict[str, int]] = {}
     for part in split_list(text, ";"):
         name, colon, rest = part.partition(":")
@@ -84,7 +82,7 @@ def named_amounts(text: str, option: str) -> dict[str, dict[str, int]]:
 
 
 def machines(text: str) -> dict[str, dict[str, int]]:
-    """From `m[01-18]:mem=256;m19:mem=512`. Raises UsageError."""
+    """Parses `m[01-18]:mem=256;m19:mem=512`. Raises UsageError."""
     found: dict[str, dict[str, int]] = {}
     for names, capacity in named_amounts(text, "--machines").items():
         found |= dict.fromkeys(expanded(names), capacity)
@@ -92,7 +90,7 @@ def machines(text: str) -> dict[str, dict[str, int]]:
 
 
 def expanded(names: str) -> list[str]:
-    """From `m[01-18]`, all names; from any other name, itself. Raises UsageError."""
+    """Expands a range such as `m[01-18]` into its names. Any other name stays as it is. Raises UsageError."""
     matched = re.fullmatch(r"([^\[\]]*)\[(\d+)-(\d+)\]([^\[\]]*)", names)
     if matched is None:
         return [names]
@@ -104,6 +102,7 @@ def expanded(names: str) -> list[str]:
 
 
 def settings(call: Call) -> dict[str, Any]:
+    """The keyword arguments of `Pool.create` and `Pool.set` that the options stand for."""
     found: dict[str, Any] = {name: call.options[option] for option, name in SETTINGS.items() if option in call.options}
     if "--class" in call.options:
         found["classes"] = amounts(call.text("--class"))
@@ -148,7 +147,7 @@ def set_(call: Call) -> None:
 
 
 def _warn_of_idle_quotas(call: Call, changed: Mapping[str, Any]) -> None:
-    """A quota for a resource that the pool lacks is accepted, because programs may add the resource later."""
+    """Warns of a quota for a resource that the pool lacks. It is no error, because the resource may be added later."""
     quotas = [quota for quota in (changed.get("quotas") or {}).values() if quota]
     limited = {resource for quota in quotas for resource, amount in quota.items() if amount is not None}
     if not limited:
@@ -164,7 +163,10 @@ def _warn_of_idle_quotas(call: Call, changed: Mapping[str, Any]) -> None:
 
 
 def _warn_of_unknown_tenants(call: Call, changed: Mapping[str, Any]) -> None:
-    """Such a tenant is accepted, because its role may be added later, and some users may name any tenant."""
+    """Warns of a tenant that is neither a user nor a role.
+
+    It is no error, because the role may be added later, and some users may name any tenant.
+    """
     entries = [entry for setting in ("quotas", "tenant_weights") for entry in changed.get(setting, {}).items()]
     named = {tenant for tenant, value in entries if value is not None} - {"*"}
     with suppress(RaftKVError):  # the change was made, and not every user may list users and roles
@@ -233,6 +235,7 @@ def request_grant(call: Call) -> Grant:
 
 
 def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
+    """Runs COMMAND under the grant. Without COMMAND, prints the grant and holds it until a signal."""
     if not call.rest:
         document = {"id": grant.id, "token": grant.token, **({"machine": grant.machine} if grant.machine else {})}
         hold_until_signal(call, document, " ".join(map(str, document.values())), grant.lost, f"grant {grant.id}")
@@ -251,14 +254,15 @@ def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
 
 
 def time_limit(call: Call, grant: Grant) -> TimeLimit:
-    """The end of the grant after --max-run. When it comes, the next command may start on the same machine.
+    """When to stop COMMAND, so that it has exited before --max-run ends the grant and frees its machine.
 
-    A pool without --notice ends its grants at once. Then the command gets a signal --grace before that.
+    A pool without --notice ends its grants without warning. In that case COMMAND gets SIGTERM --grace seconds before
+    the end, but not before the last quarter of its run time.
     """
     try:
         pools = [call.client.pool(name).info().settings for name in (call.arguments["NAME"], *also(call))]
     except RaftKVError:
-        pools = []  # to read a pool can take more permissions than to use it
+        pools = []  # reading a pool can need more permissions than using it
     run_seconds = min(filter(None, [call.seconds("--max-run"), *(pool["max_run"] for pool in pools)]), default=0.0)
     if not run_seconds or any(pool["notice"] for pool in pools):
         return TimeLimit(grant.preempted, lambda: before(grant.ends_in or 0.0))
@@ -267,17 +271,17 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
 
 
 def also(call: Call) -> dict[str, dict[str, int]]:
-    """What is requested of other pools."""
+    """The amounts that --also requests of other pools."""
     return named_amounts(call.text("--also"), "--also") if "--also" in call.options else {}
 
 
 def before(seconds: float) -> float:
-    """A bit less, for the time until the notice has arrived and until a killed process has ended."""
+    """Subtracts a margin for the time that the notice takes to arrive, and that a killed process takes to exit."""
     return seconds - min(MARGIN_SECONDS, seconds / 4)
 
 
 def release_grant(grant: Grant) -> bool:
-    """Returns whether the grant had already been lost."""
+    """Releases the grant, and returns whether it had already been lost."""
     try:
         grant.release()
     except LockLost:
@@ -287,6 +291,7 @@ def release_grant(grant: Grant) -> bool:
 
 def release(call: Call) -> None:
     token = call.argument("TOKEN", fencing_token) if "TOKEN" in call.arguments else 0
+    # All pools share the ids of requests, so the name of the pool does not matter.
     call.client.pool("any").release(call.arguments["ID"], token)
     call.show_ok()
 

@@ -56,6 +56,7 @@ def show(call: Call) -> int | None:
 
 
 def ranking(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
+    """The table of tenants. Its share column is for the first resource, by which they are ranked."""
     resources, tenants = found["resources"], found["tenants"]
     if not resources:
         return ["rank", "tenant"], []
@@ -78,7 +79,7 @@ def headings(resources: Sequence[str]) -> list[str]:
 
 
 def hours(row: Mapping[str, Any], resources: Sequence[str]) -> list[str]:
-    """Small amounts keep two digits, so that a short job does not look like none."""
+    """Formats the row's hours of each resource. Values below 1 keep two significant digits, so that none shows as 0."""
     values = (row["seconds"].get(resource, 0) / HOUR_S for resource in resources)
     return [f"{value:.1f}" if value >= 1 else f"{value:.2g}" for value in values]
 

@@ -12,9 +12,18 @@ from raftkv.common.units import Revision
 
 
 class Grant(Hold):
-    """A granted request.
+    """The resources that a pool has granted to a request; returned by `acquire`.
 
-    It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
+    The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it
+    after `max_run`.
+
+    Attributes:
+        id: The id of the request.
+        machines: The granted machine of each pool that has machines, by pool.
+        machine: The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines.
+        preempted: An event that is set when the grant has reached its `max_run`, after which the cluster ends it when
+            the pool's `notice` is over. It is also set when the grant is lost.
+        ending: The older name of `preempted`.
     """
 
     _async: AsyncGrant
@@ -31,14 +40,14 @@ class Grant(Hold):
 
     @property
     def machine(self) -> str:
-        """The machine of the pool that was asked; empty if it has none."""
+        """The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines."""
         return self._async.machine
 
     @property
     def preempted(self) -> "threading.Event":
-        """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
+        """An event that is set when the grant has reached its `max_run`, or is lost.
 
-        Also set when it is lost.
+        After `max_run`, the cluster ends the grant when the pool's `notice` is over.
         """
         return cast("threading.Event", self._async.preempted)
 
@@ -49,7 +58,7 @@ class Grant(Hold):
 
     @property
     def ends_in(self) -> float | None:
-        """Seconds until the cluster ends the grant; None until `preempted` is set."""
+        """The seconds until the cluster ends the grant. None until `preempted` is set, and 0 once it is lost."""
         return self._async.ends_in
 
     @property
@@ -58,9 +67,12 @@ class Grant(Hold):
         return self._async.key
 
     def release(self) -> None:
-        """Release the grant. During an outage this is repeated until it succeeds, or the grant ends with its lease.
+        """Release the grant. In an outage, this is retried until it succeeds or the grant ends with its lease.
 
-        Raises NotHeld the second time, and LockLost when it was lost before.
+        Raises:
+            NotHeld: The grant was already released.
+            LockLost: The grant was lost before this call.
+            RaftKVError: The cluster has refused the call.
         """
         run(self._async.release())
 
@@ -73,7 +85,11 @@ class Grant(Hold):
 
 
 class Pool(Blocking):
-    """A pool of counted resources, such as machines, memory or licences; made by `kv.pool(name)`."""
+    """A pool of counted resources, such as machines, memory or licences; returned by `kv.pool(name)`.
+
+    The cluster itself grants the requests: the highest weight first, then the oldest. A request that does not fit
+    blocks the later ones, so that large requests do not starve.
+    """
 
     _recipe = AsyncPool
     _async: AsyncPool
@@ -97,18 +113,41 @@ class Pool(Blocking):
         weight_max: int | None = None,
         grace: float | None = None,
     ) -> None:
-        """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
+        """Create the pool, either with a total `capacity` or with `machines` that have their own capacities.
 
-        A request gets one of the machines. docs/recipes.md explains the settings.
-        Weights are points; `age_weight` and `staleness_weight` are points per hour. `max_wait`, `max_run` and `grace`
-        are seconds, and a limit of 0 is none.
+        Args:
+            capacity: The amount of each resource, such as `{"gpu": 8, "mem_gb": 512}`.
+            machines: The capacity of each machine, by name. Each request is granted on one machine.
+            threshold: The weight in points that a request needs before it can be granted. The default is 0.
+            age_weight: The points that a request gains per hour of waiting. The default is 0.
+            staleness_weight: The points that a request gains per hour of its `staleness`. The default is 0.
+            classes: The points of each priority class, by name.
+            quotas: The most that each tenant may hold at one time, by tenant and resource. "*" stands for every tenant
+                without a quota of its own. By default there are no quotas.
+            backfill: If True, a later request is granted early when that cannot delay the first one. Off by default.
+            max_wait: The seconds after which a waiting request fails. 0, the default, means no limit.
+            max_run: The seconds after which a grant is preempted. 0, the default, means no limit.
+            notice: The seconds between the end of `max_run`, which sets the grant's `preempted`, and the end of the
+                grant. With 0, the default, the grant ends at once.
+            share: If True, among the requests of one class the tenant with the smallest dominant share is next. That
+                share is the largest fraction that the tenant holds of any resource. Off by default.
+            tenant_weights: With `share`, the number (1 or more) by which each tenant's share is divided. "*" stands for
+                all other tenants. The default is 1.
+            weight_max: With authentication, the highest `weight` that users other than the pool's administrators may
+                give a request. By default it is 0, but users with the right for all pools have no limit.
+            grace: The older name of `notice`.
 
-        With `share`, among requests of one class the tenant with the smallest dominant share of the pool is next. Its
-        share is divided by its entry in `tenant_weights` (1 or more; "*": all others; default 1). With users,
-        `weight_max` is the highest `weight` that users other than the pool's administrators may give a request
-        (by default 0, but no limit for users with the right for all pools).
+        Raises:
+            PoolExists: A pool with this name exists.
+            InvalidRequest: A setting is invalid, or `notice` and `grace` differ.
+            Unsupported: A setting needs newer members.
+            RaftKVError: The cluster is unavailable, or has refused the call.
 
-        Raises PoolExists, InvalidRequest, or Unsupported if a setting needs newer members.
+        Examples:
+            >>> pool = kv.pool("gpus")
+            >>> pool.create({"gpu": 8}, quotas={"*": {"gpu": 4}}, max_run=7200, notice=60)
+            >>> (pool.info()).capacity
+            {'gpu': 8}
         """
         run(
             self._async.create(
@@ -131,36 +170,90 @@ class Pool(Blocking):
         )
 
     def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
-        """Change the named settings of `create` in one step, also while the pool is used.
+        """Change some settings of the pool in one step, also while it is in use.
 
-        In `capacity`, `machines`, `classes`, `quotas` and `tenant_weights`, only the named entries and resources
-        change. None removes one, and an empty map removes all classes, quotas or weights. With `replace`, each given
-        map takes the place of the old one, except that machines which are not named stay.
+        No grant ends because its machine is removed or the capacity shrinks.
 
-        No grant ends because its machine was removed, or because of a smaller capacity. Raises PoolNotFound,
-        InvalidRequest (also for the removal of something that does not exist), PoolBusy when a pool with grants is to
-        get its first machines, or Unsupported if a setting needs newer members.
+        Args:
+            replace: If True, each given map replaces the old one, except that machines which are not named stay.
+            **settings: The arguments of `create` to change. In `capacity`, `machines`, `classes`, `quotas` and
+                `tenant_weights`, only the named entries and resources change. None removes an entry, and an empty map
+                removes all classes, quotas or weights. If `notice` and its older name `grace` are both given, as in
+                edited settings from `info`, the one that differs from the pool's present value counts.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            InvalidRequest: A setting is invalid, or an entry to remove does not exist.
+            PoolBusy: The pool has grants, and would get its first machines.
+            Unsupported: A setting needs newer members.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.set(replace=replace, **settings))
 
     def delete(self) -> None:
-        """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
+        """Delete the pool.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            PoolBusy: The pool has grants or waiting requests.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.delete())
 
     def info(self) -> PoolInfo:
-        """The capacity, the current use and the settings. Raises PoolNotFound."""
+        """Read the state of the pool.
+
+        Returns:
+            The capacity, the current use and the settings.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.info())
 
     def machines(self) -> list[PoolMachine]:
-        """The machines with their use, by name. Empty for a pool without machines. Raises PoolNotFound."""
+        """List the machines of the pool with their current use.
+
+        Returns:
+            The machines, sorted by name. The list is empty for a pool without machines.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.machines())
 
     def queue(self, *, limit: int | None = None) -> list[PoolRequest]:
-        """The granted requests, then the waiting ones in order: all, or the first `limit`. Raises PoolNotFound."""
+        """List the requests of the pool.
+
+        Args:
+            limit: The most waiting requests to return. None means all. Grants are always listed.
+
+        Returns:
+            The granted requests, followed by the waiting ones in their order.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.queue(limit=limit))
 
     def explain(self, request_id: str) -> PoolRequest:
-        """The state of a request, why it waits, and its latest start. Raises PoolRequestNotFound."""
+        """Explain why a request waits, and when it starts at the latest.
+
+        `why` is the older name of `explain`.
+
+        Args:
+            request_id: The id of a request in any pool.
+
+        Returns:
+            The request, with its `state`, `reason` and `starts_within`.
+
+        Raises:
+            PoolRequestNotFound: No request has this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.explain(request_id))
 
     why = explain
@@ -184,25 +277,58 @@ class Pool(Blocking):
         request_id: str = "",
         klass: str = "",
     ) -> Grant:
-        """Wait for `demand` of this pool, and of other pools (`also`), all granted at once.
+        """Request resources, and wait until all of them are granted at once.
 
-        It waits for `timeout` seconds at most (None: no limit; 0: only if it is free now). The request's weight is
-        the sum of `weight`, the points of its `priority_class`, and the points for its age and its `staleness`
-        (seconds since the data was last processed). `max_wait` and `max_run` (seconds) can only shorten the pool's
-        limits. `avoid`: machines that it gets only if no other one is large enough. `ttl`: seconds until the grant ends
-        when this process fails. `klass` is the older name of `priority_class`.
+        The weight of the request is the sum of `weight`, the points of its class, and the points for its age and its
+        staleness.
 
-        A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
-        limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
+        The wait continues through outages. If the request's own lease is lost meanwhile, the request is made again, and
+        its age and `max_wait` count from then.
 
-        With users, `tenant` is the user or one of its roles, and the default is the one that has a quota, or else the
-        user. `weight` is limited by the pool's `weight_max`. Administrators of the pool are free in both.
+        A repeated call with the same `lease` and `request_id` continues the same request, with the new weight, limits
+        and `avoid`. In this way another process can take over a grant.
 
-        The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
-        and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
+        Args:
+            demand: The amount of each resource of this pool.
+            also: The amounts of other pools, by pool, which are granted together with `demand`.
+            avoid: Machines that are granted only if no other machine is large enough.
+            tenant: Whose quota and share the request uses. With authentication it must be the user or one of the user's
+                roles, unless the user administers the pool. The default is then the one among them that has a quota, or
+                else the user.
+            priority_class: One of the pool's `classes`. By default the request has none.
+            weight: The request's own points. With authentication, the pool's `weight_max` limits them for everyone but
+                its administrators.
+            staleness: The seconds since the request's data was last processed.
+            max_wait: The seconds after which the cluster drops the waiting request. It can only shorten the pool's
+                limit, which 0 keeps.
+            max_run: The seconds after which the grant is preempted. It can only shorten the pool's limit, which 0
+                keeps.
+            timeout: The most seconds that this call waits. None means no limit, and 0 takes only what is free now.
+            ttl: The seconds until the grant ends if this process fails.
+            lease: A lease to attach the request to. By default it gets its own lease with `ttl`.
+            request_id: The id of the request, which must be unique across all pools. By default it is random.
+            klass: The older name of `priority_class`.
 
-        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists,
-        PermissionDenied or InvalidRequest.
+        Returns:
+            The grant. Use it in a `with` block, or end it with `release`.
+
+        Raises:
+            NotAcquired: `timeout` or `max_wait` is over, or the request was withdrawn.
+            LockLost: The given `lease` was lost during the wait.
+            DemandTooLarge: The demand exceeds the capacity of a pool or the quota of the tenant.
+            PoolNotFound: One of the pools does not exist.
+            PoolRequestExists: Another request has this id.
+            TooManyPoolRequests: The limit on the number of requests is reached.
+            PermissionDenied: The user may not use the pool, the tenant or the weight.
+            InvalidRequest: An argument is invalid.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
+
+        Examples:
+            >>> pool = kv.pool("gpus")
+            >>> pool.create({"gpu": 8})
+            >>> with pool.acquire({"gpu": 2}, timeout=10) as grant:
+            ...     print((pool.info()).used)
+            {'gpu': 2}
         """
         return Grant(
             run(
@@ -227,9 +353,16 @@ class Pool(Blocking):
         )
 
     def release(self, request_id: str, token: Revision = 0) -> None:
-        """Release the grant of any client by its id and token, or withdraw a waiting request (token 0).
+        """End the grant of any client, or withdraw a waiting request.
 
-        With users, only its owner and the administrators of its pools may. Raises PoolRequestNotFound,
-        PermissionDenied, or FencingTokenStale when the grant has another token.
+        Args:
+            request_id: The id of a request in any pool.
+            token: The fencing token of the grant. 0 withdraws a request that still waits.
+
+        Raises:
+            PoolRequestNotFound: No request has this id.
+            FencingTokenStale: The grant has another token.
+            PermissionDenied: The user is neither the request's owner nor an administrator of its pools.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.release(request_id, token))

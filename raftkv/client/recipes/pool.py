@@ -1,12 +1,12 @@
-"""Pools: counted resources whose use the cluster schedules by weight, across several pools at once.
+"""Pools: counted resources that the cluster grants by weight, also across several pools at once.
 
-A request is one command. The replicated state machine decides who is granted, in the same log entry in which capacity
+A request is one command. The replicated state machine chooses the next grant in the same log entry in which capacity
 becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and
-grants belong to their owner's lease.
+grants are attached to their owner's lease.
 
-A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. When the cluster ends a grant that
-ran too long, it deletes that key, and then refuses the holder's writes under `guard`. The holder learns of the notice
-and of the end by waiting on that key.
+A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. The cluster ends a grant that has
+run too long by deleting that key, after which the holder's writes under `guard` are refused. The holder waits on that
+key to learn of the notice and of the end.
 
 `blocking/pool.py` forwards to this file.
 """
@@ -64,13 +64,16 @@ if TYPE_CHECKING:
 WITHDRAW_S = 1.0
 Amounts = Mapping[str, int]
 Granted = tuple[Revision, Mapping[str, str]]
-"""The token of a grant, or 0 while the request waits, and its machines."""
+"""The token of a grant (0 while the request waits), and the grant's machine in each pool."""
 _MILLISECONDS = ("max_wait", "max_run")
 _MAPS = ("capacity", "classes", "quotas", "machines")
 
 
 class PoolSettings(TypedDict, total=False):
-    """What `set` takes: the arguments of `create`. None leaves a setting as it is, and removes an entry of a map."""
+    """The settings that `set` takes, which are the arguments of `create`.
+
+    None leaves a setting unchanged. As a value inside a map, None removes that entry.
+    """
 
     capacity: Mapping[str, int | None] | None
     machines: Mapping[str, Mapping[str, int | None] | None] | None
@@ -90,7 +93,17 @@ class PoolSettings(TypedDict, total=False):
 
 
 class PoolInfo(NamedTuple):
-    """A pool: its capacity, what is used of it, and how many requests are granted and waiting."""
+    """The capacity, the current use and the settings of a pool.
+
+    Attributes:
+        name: The name of the pool.
+        capacity: The total amount of each resource.
+        used: The amount of each resource that is granted now.
+        granted: The number of grants.
+        waiting: The number of waiting requests.
+        settings: The settings as `create` and `set` take them, with times in seconds. The value of `notice` is also
+            there under its older name `grace`.
+    """
 
     name: str
     capacity: dict[str, int]
@@ -98,13 +111,16 @@ class PoolInfo(NamedTuple):
     granted: int
     waiting: int
     settings: dict[str, Any]
-    """The settings as `create` and `set` take them; times in seconds."""
 
 
 class PoolMachine(NamedTuple):
-    """A machine of a pool: its capacity, what is used of it, and the ids of the requests that have it.
+    """A machine of a pool. A removed machine has no capacity, and is listed until its last grant has ended.
 
-    One that was removed has no capacity, and is listed until its last grant has ended.
+    Attributes:
+        name: The name of the machine.
+        capacity: The machine's amount of each resource.
+        used: The amount of each resource that is granted now.
+        requests: The ids of the requests that hold a grant on this machine.
     """
 
     name: str
@@ -114,60 +130,66 @@ class PoolMachine(NamedTuple):
 
 
 class PoolRequest(NamedTuple):
-    """A request of a pool, granted or waiting."""
+    """A granted or waiting request of a pool.
+
+    Attributes:
+        id: The id of the request, which is unique across all pools.
+        state: "waiting", "granted", or "ending" for a grant whose end the cluster has announced.
+        token: The fencing token of the grant, or 0 while the request waits.
+        tenant: The tenant whose quota and share the request uses.
+        demand: The requested amounts, by pool and resource.
+        waited: The seconds that the request has waited so far, or waited until it was granted.
+        weight: The current weight, or None once the request is granted.
+        ahead: How many waiting requests for one of its pools come before it, or None once it is granted.
+        reason: Why the request waits, or None once it is granted.
+        details: The figures behind `reason`: how much of which resource is missing, or which request is first. From
+            `explain` it also has `latest_start`, and `shares` in a pool with `share`. For a grant in a pool with
+            machines, `machines` has the granted machine of each pool.
+    """
 
     id: str
     state: str
-    """"waiting", "granted", or "ending": granted, and the cluster has announced that it will end it."""
     token: Revision
-    """The fencing token of the grant; 0 while it waits."""
     tenant: str
     demand: dict[str, dict[str, int]]
     waited: float
-    """Seconds that it has waited, or waited until it was granted."""
     weight: float | None
-    """Its current weight; None once it is granted."""
     ahead: int | None
-    """How many waiting requests for one of its pools come before it; None once it is granted."""
     reason: str | None
-    """Why it waits; None once it is granted."""
     details: dict[str, Any]
-    """The figures behind `reason`: what is missing of which resource, or which request is first.
-
-    From `explain` it also has `latest_start`, and in a pool with `share`, `shares`. Once it is granted, `machines` has
-    the machine that it got, by pool, if one of its pools has machines.
-    """
 
     @property
     def machines(self) -> dict[str, str]:
-        """The machine that it got, by pool; empty for pools without machines."""
+        """The granted machine, by pool. Empty while the request waits, and for pools without machines."""
         return dict(self.details.get("machines", {})) if self.token else {}
 
     @property
     def shares(self) -> list[dict[str, Any]]:
-        """While it waits in a pool with `share`: the share of its tenant, then of at most 5 tenants before it.
+        """For a request that waits in a pool with `share`: the share of its tenant, then of up to 5 tenants ahead.
 
-        Each has `tenant`, its dominant `resource` ("" if it holds nothing), `used`, `capacity` and `weight`.
+        Each entry has `tenant`, the tenant's dominant `resource` ("" if it holds nothing), `used`, `capacity` and
+        `weight`.
         """
         return list(self.details.get("shares", ()))
 
     @property
     def starts_within(self) -> float | None:
-        """From `explain`: the seconds in which it starts at the latest, if no request arrives and nothing is changed.
+        """The most seconds until the request is granted, provided that no request arrives and nothing is changed.
 
-        None if run limits give no bound, if it is granted, or if the member is older than 0.3.2.
+        Only `explain` reports this. It is None if the run limits give no bound, if the request is granted, or if the
+        member is older than 0.3.2.
         """
         wait_ms = self.details.get("latest_start", {}).get("wait_ms")
         return None if wait_ms is None else max(0.0, round(wait_ms / 1000 - self.waited, 3))
 
 
 def reason_figures(request: PoolRequest) -> dict[str, Any]:
-    """The details of a waiting request, without those that are described in sentences."""
+    """The details of a waiting request, except those that `describe_shares` and `describe_latest_start` cover."""
     return {name: value for name, value in request.details.items() if name not in ("shares", "latest_start")}
 
 
 def describe_latest_start(request: PoolRequest) -> str:
-    """When a waiting request from `explain` starts at the latest, or why that is unknown. "" if it was not told."""
+    """Say when a waiting request starts at the latest, or why that is unknown. "" if the member has not reported it."""
     latest, seconds = request.details.get("latest_start", {}), request.starts_within
     if seconds is not None:
         sentence = (
@@ -199,7 +221,7 @@ def _rounded_up(seconds: float) -> str:
 
 
 def describe_shares(request: PoolRequest) -> list[str]:
-    """The fair shares behind the place of a waiting request, as sentences. None in a pool without `share`."""
+    """Describe the fair shares that decide a waiting request's position. Empty in a pool without `share`."""
     sentences = []
     for place, share in enumerate(request.shares):
         who = f"Its tenant {share['tenant']!r}" if place == 0 else f"Tenant {share['tenant']!r} comes before it and"
@@ -215,7 +237,7 @@ def describe_shares(request: PoolRequest) -> list[str]:
 
 
 def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of a pool as the cluster stores them, with times in milliseconds. Raises InvalidRequest."""
+    """Convert settings to the form that the cluster stores, with times in milliseconds. Raises InvalidRequest."""
     found: dict[str, Any] = {}
     for name, value in settings.items():
         if value is None:
@@ -234,7 +256,7 @@ def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def milliseconds(seconds: float, what: str) -> int:
-    """Raises InvalidRequest for a negative or infinite duration; `what` names it in the message."""
+    """Convert seconds. Raises InvalidRequest, which names the argument `what`, if they are negative or infinite."""
     check_duration(seconds, what)
     return round(seconds * 1000)
 
@@ -243,6 +265,7 @@ def _needs_upgrade(what: str, refusal: Unsupported) -> Unsupported:
     return Unsupported(f"{what} raftkv 0.3.2 on all members: {refusal.message}", details=refusal.details)
 
 
+# The fields of a pool's row that are not settings.
 _USE = ("name", "used", "granted", "waiting", "machines_used")
 
 
@@ -257,7 +280,7 @@ def pool_info(row: Mapping[str, Any]) -> PoolInfo:
 
 
 def pool_machines(row: Mapping[str, Any], requests: Sequence[PoolRequest]) -> list[PoolMachine]:
-    """The machines of a pool by name, from its row and its granted requests."""
+    """List the machines of a pool, sorted by name, from the pool's row and its granted requests."""
     holders: dict[str | None, list[str]] = {}
     for request in requests:
         holders.setdefault(request.machines.get(row["name"]), []).append(request.id)
@@ -268,7 +291,7 @@ def pool_machines(row: Mapping[str, Any], requests: Sequence[PoolRequest]) -> li
 
 
 def first_requests(requests: list[PoolRequest], limit: int | None) -> list[PoolRequest]:
-    """Of a queue, the grants and the first `limit` waiting requests (None: all)."""
+    """Cut a list of requests, which has the grants first, after `limit` waiting requests. None keeps all."""
     return requests if limit is None else requests[: sum(1 for request in requests if request.token) + limit]
 
 
@@ -291,9 +314,18 @@ def pool_request(row: Mapping[str, Any]) -> PoolRequest:
 
 
 class AsyncGrant(AsyncHold):
-    """A granted request.
+    """The resources that a pool has granted to a request; returned by `acquire`.
 
-    It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
+    The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it
+    after `max_run`.
+
+    Attributes:
+        id: The id of the request.
+        machines: The granted machine of each pool that has machines, by pool.
+        machine: The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines.
+        preempted: An event that is set when the grant has reached its `max_run`, after which the cluster ends it when
+            the pool's `notice` is over. It is also set when the grant is lost.
+        ending: The older name of `preempted`.
     """
 
     def __init__(
@@ -305,11 +337,11 @@ class AsyncGrant(AsyncHold):
         self.machines: dict[str, str] = dict(machines)
         """The machine of each pool that has machines, by pool."""
         self.machine: str = self.machines.get(pool, "")
-        """The machine of the pool that was asked; empty if it has none."""
+        """The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines."""
         self.preempted: asyncio.Event = new_event(lease.kv)
-        """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
+        """An event that is set when the grant has reached its `max_run`, or is lost.
 
-        Also set when it is lost.
+        After `max_run`, the cluster ends the grant when the pool's `notice` is over.
         """
         self.ending: asyncio.Event = self.preempted
         """The older name of `preempted`."""
@@ -318,7 +350,7 @@ class AsyncGrant(AsyncHold):
 
     @property
     def ends_in(self) -> float | None:
-        """Seconds until the cluster ends the grant; None until `preempted` is set."""
+        """The seconds until the cluster ends the grant. None until `preempted` is set, and 0 once it is lost."""
         if self.lost.is_set():
             return 0.0
         return None if self._ends_at is None else max(0.0, self._ends_at - lease_clock())
@@ -329,21 +361,26 @@ class AsyncGrant(AsyncHold):
         return grant_key(self.id)
 
     async def release(self) -> None:
-        """Release the grant. During an outage this is repeated until it succeeds, or the grant ends with its lease.
+        """Release the grant. In an outage, this is retried until it succeeds or the grant ends with its lease.
 
-        Raises NotHeld the second time, and LockLost when it was lost before.
+        Raises:
+            NotHeld: The grant was already released.
+            LockLost: The grant was lost before this call.
+            RaftKVError: The cluster has refused the call.
         """
         if not self._is_open:
             raise NotHeld(f"grant {self.id!r} was already released")
         await self._release(waits=True)
 
     async def _release(self, *, waits: bool) -> None:
+        """Release the grant. `waits` says whether the caller waits through an outage."""
         lease = self._lease
 
         async def attempt(may_have_happened: bool) -> None:
             try:
                 await lease.kv._write(pool_requests.release(self.id, self.token), None)
             except (PoolRequestNotFound, FencingTokenStale) as error:
+                # After a try with an unknown outcome, a missing grant can mean that this try released it.
                 if not may_have_happened:
                     raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
 
@@ -351,16 +388,17 @@ class AsyncGrant(AsyncHold):
         try:
             await self._give_up(f"release grant {self.id!r}", attempt, waits=waits)
         except RaftKVError:
-            if not self._is_late:  # otherwise it was held to the end of the work, and ends with its lease
+            # A late release is no error: the grant was held until the work ended, and ends with its lease.
+            if not self._is_late:
                 raise
         except BaseException:
             if lease.is_own:
-                lease.kept._drop()  # in the background, so that the interruption is not delayed
+                lease.kept._drop()  # revokes it in the background, so that the interruption is not delayed
             raise
         finally:
             self._is_open = False
             if lease.is_own and self._is_late:
-                lease.kept._drop()  # the cluster may still be away
+                lease.kept._drop()  # revokes it in the background, because the cluster may still be unavailable
             await lease.end()
 
     async def __aenter__(self) -> "AsyncGrant":
@@ -387,11 +425,12 @@ class AsyncGrant(AsyncHold):
                 break
             except RaftKVError as error:  # a refused wait says nothing about the grant
                 if isinstance(error, PermissionDenied) and await self._has_left_lease():
-                    break  # it has ended, and a request in a pool that this user cannot see has its id now
+                    # The grant has ended, and its id now belongs to a request in a pool that this user cannot see.
+                    break
                 await pause(lease.kv, min(PAUSE_S, lease.valid_for))
                 continue
             kv = found.kvs[0] if found is not None else None
-            # A plain put takes the key off the lease, and its value is no record of a grant.
+            # A plain put detaches the key from the lease, and the value is then no longer the record of a grant.
             if kv is None or kv.create_revision != self.token or kv.lease != lease.id:
                 break
             seen = kv.mod_revision
@@ -400,10 +439,12 @@ class AsyncGrant(AsyncHold):
                 self._ends_at = lease_clock() + record["ends_in_ms"] / 1000
                 self.preempted.set()
         if not self._watch.is_over:
-            self._watch.lose()  # first: `preempted` alone says that there is time left
+            # Set `lost` first, because `preempted` without `lost` tells the holder that there is time left.
+            self._watch.lose()
             self.preempted.set()
 
     async def _has_left_lease(self) -> bool:
+        """Whether the grant's key is known to be no longer attached to its lease."""
         try:
             return self.key not in (await self._lease.kv.lease_ttl(self._lease.id, keys=True)).keys
         except RaftKVError:
@@ -415,7 +456,11 @@ def _granted(answer: Answer) -> Granted:
 
 
 class AsyncPool(Remade):
-    """A pool of counted resources, such as machines, memory or licences; made by `kv.pool(name)`."""
+    """A pool of counted resources, such as machines, memory or licences; returned by `kv.pool(name)`.
+
+    The cluster itself grants the requests: the highest weight first, then the oldest. A request that does not fit
+    blocks the later ones, so that large requests do not starve.
+    """
 
     def __init__(self, kv: ClientOperations, name: str) -> None:
         check_pool_name(name)
@@ -441,18 +486,41 @@ class AsyncPool(Remade):
         weight_max: int | None = None,
         grace: float | None = None,
     ) -> None:
-        """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
+        """Create the pool, either with a total `capacity` or with `machines` that have their own capacities.
 
-        A request gets one of the machines. docs/recipes.md explains the settings.
-        Weights are points; `age_weight` and `staleness_weight` are points per hour. `max_wait`, `max_run` and `grace`
-        are seconds, and a limit of 0 is none.
+        Args:
+            capacity: The amount of each resource, such as `{"gpu": 8, "mem_gb": 512}`.
+            machines: The capacity of each machine, by name. Each request is granted on one machine.
+            threshold: The weight in points that a request needs before it can be granted. The default is 0.
+            age_weight: The points that a request gains per hour of waiting. The default is 0.
+            staleness_weight: The points that a request gains per hour of its `staleness`. The default is 0.
+            classes: The points of each priority class, by name.
+            quotas: The most that each tenant may hold at one time, by tenant and resource. "*" stands for every tenant
+                without a quota of its own. By default there are no quotas.
+            backfill: If True, a later request is granted early when that cannot delay the first one. Off by default.
+            max_wait: The seconds after which a waiting request fails. 0, the default, means no limit.
+            max_run: The seconds after which a grant is preempted. 0, the default, means no limit.
+            notice: The seconds between the end of `max_run`, which sets the grant's `preempted`, and the end of the
+                grant. With 0, the default, the grant ends at once.
+            share: If True, among the requests of one class the tenant with the smallest dominant share is next. That
+                share is the largest fraction that the tenant holds of any resource. Off by default.
+            tenant_weights: With `share`, the number (1 or more) by which each tenant's share is divided. "*" stands for
+                all other tenants. The default is 1.
+            weight_max: With authentication, the highest `weight` that users other than the pool's administrators may
+                give a request. By default it is 0, but users with the right for all pools have no limit.
+            grace: The older name of `notice`.
 
-        With `share`, among requests of one class the tenant with the smallest dominant share of the pool is next. Its
-        share is divided by its entry in `tenant_weights` (1 or more; "*": all others; default 1). With users,
-        `weight_max` is the highest `weight` that users other than the pool's administrators may give a request
-        (by default 0, but no limit for users with the right for all pools).
+        Raises:
+            PoolExists: A pool with this name exists.
+            InvalidRequest: A setting is invalid, or `notice` and `grace` differ.
+            Unsupported: A setting needs newer members.
+            RaftKVError: The cluster is unavailable, or has refused the call.
 
-        Raises PoolExists, InvalidRequest, or Unsupported if a setting needs newer members.
+        Examples:
+            >>> pool = kv.pool("gpus")
+            >>> await pool.create({"gpu": 8}, quotas={"*": {"gpu": 4}}, max_run=7200, notice=60)
+            >>> (await pool.info()).capacity
+            {'gpu': 8}
         """
         settings: dict[str, Any] = {"capacity": capacity, "machines": machines, "threshold": threshold}
         settings |= {"age_weight": age_weight, "staleness_weight": staleness_weight, "classes": classes}
@@ -461,15 +529,23 @@ class AsyncPool(Remade):
         await self._configure(settings_in_ms(settings), create=True, replace=False)
 
     async def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
-        """Change the named settings of `create` in one step, also while the pool is used.
+        """Change some settings of the pool in one step, also while it is in use.
 
-        In `capacity`, `machines`, `classes`, `quotas` and `tenant_weights`, only the named entries and resources
-        change. None removes one, and an empty map removes all classes, quotas or weights. With `replace`, each given
-        map takes the place of the old one, except that machines which are not named stay.
+        No grant ends because its machine is removed or the capacity shrinks.
 
-        No grant ends because its machine was removed, or because of a smaller capacity. Raises PoolNotFound,
-        InvalidRequest (also for the removal of something that does not exist), PoolBusy when a pool with grants is to
-        get its first machines, or Unsupported if a setting needs newer members.
+        Args:
+            replace: If True, each given map replaces the old one, except that machines which are not named stay.
+            **settings: The arguments of `create` to change. In `capacity`, `machines`, `classes`, `quotas` and
+                `tenant_weights`, only the named entries and resources change. None removes an entry, and an empty map
+                removes all classes, quotas or weights. If `notice` and its older name `grace` are both given, as in
+                edited settings from `info`, the one that differs from the pool's present value counts.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            InvalidRequest: A setting is invalid, or an entry to remove does not exist.
+            PoolBusy: The pool has grants, and would get its first machines.
+            Unsupported: A setting needs newer members.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         notice, grace = settings.get("notice"), settings.get("grace")
         if notice is not None and grace is not None and notice != grace:
@@ -483,11 +559,11 @@ class AsyncPool(Remade):
 
     async def _configure(self, changes: dict[str, Any], *, create: bool, replace: bool) -> None:
         command = pool_requests.configure(self._name, changes, create=create, replace=replace)
-        check_configure(command, None)  # older members cannot check it
+        check_configure(command, None)  # checked here, because older members do not know this command
         try:
             await self._kv._write(command, None)
         except Unsupported as error:
-            # The older commands know none of the new settings. Where those are off, leaving them out changes nothing.
+            # The commands of older members lack these three settings. Leaving one out is harmless only if it is off.
             if changes.pop("share", False) or changes.pop("tenant_weights", None) or "weight_max" in changes:
                 raise _needs_upgrade("share, tenant_weights and weight_max need", error) from None
             await self._configure_older(changes, error, create=create, replace=replace)
@@ -495,7 +571,7 @@ class AsyncPool(Remade):
     async def _configure_older(
         self, changes: dict[str, Any], refusal: Unsupported, *, create: bool, replace: bool
     ) -> None:
-        """For members before 0.3.2, which replace whole settings: read the pool, and merge the changes here."""
+        """Configure the pool on members before 0.3.2. They replace whole maps, so the changes are merged here."""
         current: dict[str, Any] = {}
         if not create and any(changes.get(name) for name in _MAPS):
             try:
@@ -514,15 +590,37 @@ class AsyncPool(Remade):
         await self._kv._write(pool_requests.set_pool(self._name, settings, machines, create=create), None)
 
     async def delete(self) -> None:
-        """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
+        """Delete the pool.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            PoolBusy: The pool has grants or waiting requests.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._kv._write(pool_requests.delete_pool(self._name), None)
 
     async def info(self) -> PoolInfo:
-        """The capacity, the current use and the settings. Raises PoolNotFound."""
+        """Read the state of the pool.
+
+        Returns:
+            The capacity, the current use and the settings.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return pool_info(await self._row())
 
     async def machines(self) -> list[PoolMachine]:
-        """The machines with their use, by name. Empty for a pool without machines. Raises PoolNotFound."""
+        """List the machines of the pool with their current use.
+
+        Returns:
+            The machines, sorted by name. The list is empty for a pool without machines.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         row = await self._row()
         if not row.get("machines"):
             return []
@@ -535,7 +633,18 @@ class AsyncPool(Remade):
         raise PoolNotFound(f"there is no pool {self._name!r}")
 
     async def queue(self, *, limit: int | None = None) -> list[PoolRequest]:
-        """The granted requests, then the waiting ones in order: all, or the first `limit`. Raises PoolNotFound."""
+        """List the requests of the pool.
+
+        Args:
+            limit: The most waiting requests to return. None means all. Grants are always listed.
+
+        Returns:
+            The granted requests, followed by the waiting ones in their order.
+
+        Raises:
+            PoolNotFound: The pool does not exist.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         if limit is not None:
             with suppress(Unsupported):  # members before 0.3.2 can only list all
                 answer = await self._kv._read(pool_requests.queue_head(self._name, limit), False, None)
@@ -544,7 +653,20 @@ class AsyncPool(Remade):
         return first_requests([pool_request(row) for row in answer[2]], limit)
 
     async def explain(self, request_id: str) -> PoolRequest:
-        """The state of a request, why it waits, and its latest start. Raises PoolRequestNotFound."""
+        """Explain why a request waits, and when it starts at the latest.
+
+        `why` is the older name of `explain`.
+
+        Args:
+            request_id: The id of a request in any pool.
+
+        Returns:
+            The request, with its `state`, `reason` and `starts_within`.
+
+        Raises:
+            PoolRequestNotFound: No request has this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return pool_request((await self._kv._read(pool_requests.why(request_id), False, None))[2])
 
     why = explain
@@ -569,25 +691,58 @@ class AsyncPool(Remade):
         request_id: str = "",
         klass: str = "",
     ) -> AsyncGrant:
-        """Wait for `demand` of this pool, and of other pools (`also`), all granted at once.
+        """Request resources, and wait until all of them are granted at once.
 
-        It waits for `timeout` seconds at most (None: no limit; 0: only if it is free now). The request's weight is
-        the sum of `weight`, the points of its `priority_class`, and the points for its age and its `staleness`
-        (seconds since the data was last processed). `max_wait` and `max_run` (seconds) can only shorten the pool's
-        limits. `avoid`: machines that it gets only if no other one is large enough. `ttl`: seconds until the grant ends
-        when this process fails. `klass` is the older name of `priority_class`.
+        The weight of the request is the sum of `weight`, the points of its class, and the points for its age and its
+        staleness.
 
-        A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
-        limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
+        The wait continues through outages. If the request's own lease is lost meanwhile, the request is made again, and
+        its age and `max_wait` count from then.
 
-        With users, `tenant` is the user or one of its roles, and the default is the one that has a quota, or else the
-        user. `weight` is limited by the pool's `weight_max`. Administrators of the pool are free in both.
+        A repeated call with the same `lease` and `request_id` continues the same request, with the new weight, limits
+        and `avoid`. In this way another process can take over a grant.
 
-        The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
-        and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
+        Args:
+            demand: The amount of each resource of this pool.
+            also: The amounts of other pools, by pool, which are granted together with `demand`.
+            avoid: Machines that are granted only if no other machine is large enough.
+            tenant: Whose quota and share the request uses. With authentication it must be the user or one of the user's
+                roles, unless the user administers the pool. The default is then the one among them that has a quota, or
+                else the user.
+            priority_class: One of the pool's `classes`. By default the request has none.
+            weight: The request's own points. With authentication, the pool's `weight_max` limits them for everyone but
+                its administrators.
+            staleness: The seconds since the request's data was last processed.
+            max_wait: The seconds after which the cluster drops the waiting request. It can only shorten the pool's
+                limit, which 0 keeps.
+            max_run: The seconds after which the grant is preempted. It can only shorten the pool's limit, which 0
+                keeps.
+            timeout: The most seconds that this call waits. None means no limit, and 0 takes only what is free now.
+            ttl: The seconds until the grant ends if this process fails.
+            lease: A lease to attach the request to. By default it gets its own lease with `ttl`.
+            request_id: The id of the request, which must be unique across all pools. By default it is random.
+            klass: The older name of `priority_class`.
 
-        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists,
-        PermissionDenied or InvalidRequest.
+        Returns:
+            The grant. Use it in a `with` block, or end it with `release`.
+
+        Raises:
+            NotAcquired: `timeout` or `max_wait` is over, or the request was withdrawn.
+            LockLost: The given `lease` was lost during the wait.
+            DemandTooLarge: The demand exceeds the capacity of a pool or the quota of the tenant.
+            PoolNotFound: One of the pools does not exist.
+            PoolRequestExists: Another request has this id.
+            TooManyPoolRequests: The limit on the number of requests is reached.
+            PermissionDenied: The user may not use the pool, the tenant or the weight.
+            InvalidRequest: An argument is invalid.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
+
+        Examples:
+            >>> pool = kv.pool("gpus")
+            >>> await pool.create({"gpu": 8})
+            >>> async with await pool.acquire({"gpu": 2}, timeout=10) as grant:
+            ...     print((await pool.info()).used)
+            {'gpu': 2}
         """
         check_seconds(ttl, "ttl")
         options = {
@@ -612,10 +767,11 @@ class AsyncPool(Remade):
     async def _acquire(
         self, request_id: str, demands: Demands, options: dict[str, Any], deadline: Deadline, lease: LeaseHandle
     ) -> AsyncGrant:
+        """Send the request on this lease and wait for its grant. After any failure, the request is withdrawn."""
         name, may_exist, attempts = request_id or lease.new_name(), False, 0
 
         async def ask() -> Granted:
-            """The cluster takes a request with the same id and lease for the same one."""
+            """Send the request. A retry is safe, because the same id and lease stand for the same request."""
             nonlocal may_exist, attempts
             if attempts:
                 lease.check()
@@ -631,12 +787,13 @@ class AsyncPool(Remade):
             token, machines = await through_outages(self._kv, deadline, lease.what, ask)
             if not token:
                 token, machines = await self._wait(name, lease, deadline)
-            lease.check()  # it may have expired before the answer arrived
+            lease.check()  # the lease may have expired before the answer arrived
         except BaseException:
             try:
-                if may_exist:  # otherwise an earlier request with this id and the caller's lease goes on
+                # If this call has surely created nothing, an earlier request with this id and lease must stay.
+                if may_exist:
                     held = Expiring(lease.valid_for) if lease.is_own else lease
-                    with suppress(RaftKVError):  # it ends with its lease at the latest
+                    with suppress(RaftKVError):  # the request ends with its lease at the latest
                         withdraw = partial(self._withdraw, name, lease)
                         await release(self._kv, held, f"withdraw request {name!r}", withdraw, waits=False)
             finally:
@@ -647,7 +804,10 @@ class AsyncPool(Remade):
     async def _ask(
         self, name: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], *, is_repeatable: bool
     ) -> Granted:
-        """Request the grant. `is_repeatable`: a request with this id and lease can exist, and gets the new options."""
+        """Send the request once.
+
+        `is_repeatable` says that a request with this id and lease may exist already, and has to get the new options.
+        """
         request = pool_requests.request(name, lease.id, demands, options)
         if not is_repeatable and "avoid" not in options:
             return _granted(await self._kv._write(request, None))
@@ -656,6 +816,7 @@ class AsyncPool(Remade):
         except Unsupported:  # members of version 0.1 cannot change a request
             if "avoid" in options:
                 raise
+            # The older command leaves an existing request as it is, so it will do only if the weight is the same.
             answer = await self._kv._write(request, None)
             waiting = await self._kv.get_kv(request_key(name))
             if waiting is not None and json.loads(waiting.value)["weight"] != options["weight"]:
@@ -663,10 +824,17 @@ class AsyncPool(Remade):
             return _granted(answer)
 
     async def release(self, request_id: str, token: Revision = 0) -> None:
-        """Release the grant of any client by its id and token, or withdraw a waiting request (token 0).
+        """End the grant of any client, or withdraw a waiting request.
 
-        With users, only its owner and the administrators of its pools may. Raises PoolRequestNotFound,
-        PermissionDenied, or FencingTokenStale when the grant has another token.
+        Args:
+            request_id: The id of a request in any pool.
+            token: The fencing token of the grant. 0 withdraws a request that still waits.
+
+        Raises:
+            PoolRequestNotFound: No request has this id.
+            FencingTokenStale: The grant has another token.
+            PermissionDenied: The user is neither the request's owner nor an administrator of its pools.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self._kv._write(pool_requests.release(request_id, token), None)
 
@@ -677,26 +845,26 @@ class AsyncPool(Remade):
         return await through_outages(self._kv, deadline, lease.what, partial(self._read_grant, name, lease))
 
     async def _read_grant(self, name: str, lease: LeaseHandle) -> Granted:
-        """The grant of a request that does not wait any more. Raises NotAcquired and LockLost."""
+        """Read the grant of a request that no longer waits. Raises NotAcquired or LockLost if there is none."""
         kv = await self._kv.get_kv(grant_key(name))
         if kv is None or kv.lease != lease.id:
             lease.check()
             try:
                 await self._kv.lease_keep_alive_once(lease.id)
-            except LeaseNotFound:  # the client would learn it only with its next renewal
+            except LeaseNotFound:  # without this check, the client would notice only at its next renewal
                 raise LockLost(f"{lease.what}: its lease has ended") from None
             raise NotAcquired(f"request {name!r} exceeded its max_wait, or was withdrawn", details={"id": name})
         return kv.create_revision, json.loads(kv.value).get("machines", {})
 
     async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
-        """End what this call has requested. All pools share the ids, so another request can have the same one."""
+        """End this call's request or grant, but not another client's request that has the same id."""
         if lease.is_own:
             try:
-                await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # ends its request, and no other one
+                await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # ends only the request on this lease
                 return
             except PermissionDenied:
-                pass  # a release takes fewer permissions
-        # The request with this lease may wait, or was granted.
+                pass  # a release needs fewer permissions than a revocation
+        # The request on this lease is either still waiting or already granted.
         waiting = await self._kv.get_kv(request_key(name))
         if waiting is not None and waiting.lease == lease.id:
             with suppress(FencingTokenStale):  # it was granted since the read
@@ -708,7 +876,7 @@ class AsyncPool(Remade):
 
 
 async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:
-    """All pools by name, as the cluster tells them."""
+    """Read the rows of all pools, sorted by name, in the form in which the cluster sends them."""
     rows: list[dict[str, Any]] = (await kv._read(pool_requests.pools(), False, None))[2]
     return rows
 

@@ -1,1 +1,1 @@
-"""The job queue. Start with jobs.py, the interface; model.py describes the keys of a queue."""
+"""The job queue. Start with jobs.py, the interface; keys.py describes the keys of a queue."""

@@ -1,4 +1,4 @@
-"""Cancelling, releasing, retrying and removing many jobs, in batches and in an order that starts none by mistake."""
+"""Cancels, unblocks, retries or removes many jobs, in batches and in an order that starts no job by mistake."""
 
 from contextlib import suppress
 from typing import AsyncIterator, Callable, Final, Literal, Mapping, Sequence
@@ -25,20 +25,21 @@ IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "retry": lambda job: job.state in RETRIED and not job.is_recurring,
     "remove": lambda job: job.has_ended,
 }
-"""Which jobs an action on all changes.
+"""For each action, whether it applies to a job.
 
-A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
+A cancelled recurring job was stopped on purpose, so only a `retry` with its id starts it again.
 """
 
 
 class ConditionFailed(Exception):
-    """A condition of a BulkChange does not hold any more. The jobs that were changed before stay so."""
+    """A condition of a BulkChange no longer holds. The jobs that were already changed stay changed."""
 
 
 class BulkChange:
-    """One call of `change_all`. `who` is the caller's name in the history.
+    """One call of `change_all`.
 
-    `note`: why a job is cancelled, for its history. `conditions`: they have to hold for each batch.
+    `who` is the caller's name in the history, and `note` returns the reason for a cancellation that is recorded there.
+    Each batch is written only if all `conditions` hold.
     """
 
     def __init__(
@@ -56,25 +57,30 @@ class BulkChange:
         self._who = who
         self._batch_jobs = BATCH_JOBS_MAX
         self._changed: dict[str, int] = {}
-        """The order of submission, by id."""
+        """The jobs changed so far: for each id, its number in the order of submission."""
 
     async def apply(self, scan: Callable[[], AsyncIterator[Job]], *, spares_running: bool = False) -> list[str]:
-        """Change the jobs of `scan()` for which it is possible. Returns their ids, in the order of submission."""
+        """Change the jobs from `scan()` to which the action applies, and return their ids in the order of submission.
+
+        With `spares_running`, a cancellation leaves running jobs alone.
+        """
         places, sweeps = await self._choose(scan())
-        # The counts go first, or the next failure would cancel the retried jobs again.
+        # Reset the failure counts before the retry. Otherwise the next failure would cancel the retried jobs again.
         prefixes = [counted_prefix(self._table.prefix, sweep) for sweep in sorted(sweeps)]
         for prefix in prefixes:
             await self._table.kv.delete_prefix(prefix)
-        if prefixes:  # `max_failures` may have cancelled further jobs since the scan, and has stopped only now
+        # Until that reset, `max_failures` may have cancelled further jobs that the first scan did not select.
+        if prefixes:
             places, _ = await self._choose(scan())
         ids = sorted(places, key=lambda job_id: (places[job_id], job_id))
+        # Running jobs are cancelled last, so that their workers find none of the other jobs still queued.
         running = await self._change(ids, spares_running=self._action == "cancel")
         if not spares_running:
             await self._change(running, spares_running=False)
         return sorted(self._changed, key=self._changed.__getitem__)
 
     async def _choose(self, jobs: AsyncIterator[Job]) -> tuple[dict[str, tuple[int, int]], set[bytes]]:
-        """The place of each job to change, by its id, and the sweeps whose count of failures starts again."""
+        """Return the sort key of each job to change, by id, and the sweeps whose failure count has to be reset."""
         # Only the ids are kept, because the documents of a large queue do not fit into memory.
         places, sweeps = {}, set()
         async for job in jobs:
@@ -85,19 +91,21 @@ class BulkChange:
         return places, sweeps
 
     def _place(self, job: Job) -> tuple[int, int]:
-        """Its place in the order of the changes."""
+        """The sort key that decides when this job is changed."""
         if self._action != "cancel":
-            return 0, job.order  # a retried job has to find the jobs that it follows retried already
-        # The end of a job queues those that follow it. They were submitted later, so the newest go first. The end of a
-        # job also frees its workers for the queued ones, and a queued job for several workers can have some.
+            # Oldest first: the dependencies of a job must be retried before the job itself.
+            return 0, job.order
+        # Ending a job queues the jobs that follow it. Those were submitted later, so the newest jobs go first. Ending a
+        # job also frees its workers to claim queued jobs, so jobs that hold workers go last: running jobs, and before
+        # them queued jobs for several workers, which some workers may have claimed already.
         return {SUBMITTED: 0, QUEUED: 1 if job.workers == 1 else 2}.get(job.state, 3), -job.order
 
     async def _change(self, ids: Sequence[str], *, spares_running: bool) -> list[str]:
-        """Change the jobs in this order. Returns those that were spared, which may have started since the scan."""
+        """Change the jobs in this order. With `spares_running`, skip those that are running now and return their ids."""
         spared = []
         for first in range(0, len(ids), BATCH_JOBS_MAX):
             left = ids[first : first + BATCH_JOBS_MAX]
-            # Jobs that others change meanwhile are read again, before any later job is changed.
+            # A job that another client has changed meanwhile is read again before any later job is changed.
             while left:
                 jobs = [job for job in await self._table.find_all(left) if job and IS_POSSIBLE[self._action](job)]
                 if spares_running:
@@ -113,7 +121,7 @@ class BulkChange:
         return spared
 
     async def _write(self, jobs: Sequence[Job]) -> Sequence[Job]:
-        """Write batches until one is not written in full. Returns the jobs for which the action is possible."""
+        """Write batches, and stop after one that is not written in full. Returns the jobs that can be changed."""
         changes = await self._changes(jobs)
         size = self._batch_jobs
         for batch in (full[first : first + size] for full in batches(changes) for first in range(0, len(full), size)):
@@ -121,6 +129,8 @@ class BulkChange:
             dependent = [change.old for change in batch[:-1] if change.old and change.old.waits_for]
             guards = map(self._table.unchanged, dependent if self._action == "cancel" else ())
             done = await self._table.write_batch(batch, *guards, *self._conditions)
+            # A failed transaction does not say whether a guard or a condition has failed, so the conditions are checked
+            # again on their own.
             is_in_doubt = self._conditions and not done.succeeded
             if is_in_doubt and not (await self._table.kv.txn().if_(*self._conditions).commit()).succeeded:
                 raise ConditionFailed
@@ -140,12 +150,13 @@ class BulkChange:
         for job in jobs:
             with suppress(JobNotFound):  # a job that it needs was removed
                 await check_needed_labels(self._table, job)
+                # Later jobs of this batch must see this dependency as retried.
                 known[job.id] = retried(job, known, self._who)
                 changes.append(Change(job, known[job.id]))
         return changes
 
     async def _remove(self, jobs: Sequence[Job]) -> Sequence[Job]:
-        """As `_write`."""
+        """Remove the first batch of these jobs. Returns all the jobs, so that the caller continues with the rest."""
         table, batch = self._table, jobs[: self._batch_jobs]
         if not batch:
             return jobs
@@ -159,6 +170,7 @@ class BulkChange:
             assert isinstance(result, TxnResult), "each part is a transaction"
             if result.succeeded:
                 self._changed[job.id] = job.order
+                # Other jobs still wait for the removed job, and have to be queued or failed.
                 if ranges_of(result)[-1].kvs:
                     await table.tell_waiting(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
         return jobs

@@ -1,8 +1,8 @@
-"""Drained machines: they finish their jobs and start no more, until they are reinstated.
+"""Drained machines, which finish their jobs and start no more until they are reinstated.
 
-`raftkv.drained/MACHINE` has no lease, so it outlives the machine's workers. Each claim has the condition that this key
-is missing (claiming.py). Only its existence decides; its value says why, for people. Workers up to version 0.3.1 do not
-know it.
+The key `raftkv.drained/MACHINE` has no lease, so it outlives the machine's workers. Every claim is written on the
+condition that this key is missing (claiming.py). Only its existence matters; its value is an explanation for people.
+Workers up to version 0.3.1 ignore the key.
 """
 
 import json
@@ -24,18 +24,23 @@ from raftkv.errors import Compacted, InvalidRequest, JobState, NoSpace, NotAcqui
 
 
 class DrainedMachine(NamedTuple):
-    """A machine that starts no job of a queue, as `jobs.drained()` lists it."""
+    """A machine that starts no jobs of a queue, as `jobs.drained()` lists it.
+
+    Attributes:
+        machine: The name of the machine.
+        reason: The reason that was given to `drain`.
+        who: The user who drained the machine, or without authentication the name of that process.
+        since: When it was drained, in seconds since 1970 by that client's clock. 0 if that is unknown.
+    """
 
     machine: str
     reason: str
     who: str
-    """The user who has drained it, or without users the name of that process."""
     since: float
-    """In seconds since 1970, by the clock of that client. 0 if it is not known."""
 
 
 def machine_named(name: str) -> str:
-    """The machine by its own name or that of a worker, shortened as workers shorten theirs. Raises InvalidRequest."""
+    """Convert the name of a machine or worker to the machine name that workers store. Raises InvalidRequest."""
     machine = machine_of(shortened(name, NAME_BYTES_MAX))
     if not machine:
         raise InvalidRequest("the name of a machine must not be empty")
@@ -43,15 +48,16 @@ def machine_named(name: str) -> str:
 
 
 def suggestion(name: str, known: Collection[str]) -> str:
-    """For a message about an unknown machine: the most similar known one, in brackets. Empty if there is none."""
+    """Return " (did you mean ...?)" with the known machine that is most like `name`, or "" if none is similar."""
     from difflib import get_close_matches
 
+    # Prefer a machine whose name differs only in its domain.
     short = [other for other in sorted(known) if other.partition(".")[0] == name.partition(".")[0]]
     return "".join(f" (did you mean {other!r}?)" for other in short[:1] or get_close_matches(name, known, 1))
 
 
 def drained_among(keys: JobKeys, entries: Iterable[KeyValue]) -> dict[str, DrainedMachine]:
-    """The machines of these keys of the table, by name."""
+    """Decode keys below `raftkv.drained/`, by machine. A key with an invalid value still drains its machine."""
     found = {}
     for entry in entries:
         machine = entry.key[len(keys.drained_key("")) :].decode(errors="replace")
@@ -69,10 +75,10 @@ async def read_drained(table: JobTable) -> dict[str, DrainedMachine]:
 
 
 async def drain(table: JobTable, machine: str, reason: str, who: str) -> None:
-    """Drain a machine. One that is drained already keeps its record, unless there is a new reason."""
+    """Drain a machine. An already drained machine keeps its record, unless a reason is given."""
     key = table.drained_key(machine)
     record = {"reason": shortened(reason, NOTE_BYTES_MAX), "who": table.kv._user_name or who, "since": round(time(), 3)}
-    # The wake-up key reaches the coordinator, and the workers that wait for others in a job for several.
+    # Writing the wake-up key notifies the coordinator, and the workers that wait for the rest of a job's workers.
     txn = table.kv.txn().if_(*([] if reason else [missing(key)]))
     txn = txn.then(Put(key, json.dumps(record)), wake_workers(table.prefix))
     await reserve.commit(table.kv, txn, ends_work=True)
@@ -84,11 +90,12 @@ async def end_drain(table: JobTable, machine: str) -> None:
     try:
         await table.kv.txn().if_(exists(key)).then(Delete(key), wake_workers(table.prefix)).commit()
     except NoSpace:
-        await table.kv.delete(key)  # its workers wait for this deletion
+        # A full cluster refuses to write the wake-up key. The machine's workers also wait for this deletion.
+        await table.kv.delete(key)
 
 
 async def wait_drained(table: JobTable, machine: str, timeout: float | None) -> None:
-    """See `wait_drained` of the queue."""
+    """Implements `AsyncJobs.wait_drained`."""
     deadline, drained_key = Deadline(timeout), table.drained_key(machine)
 
     async def wait() -> None:
@@ -106,14 +113,14 @@ async def wait_drained(table: JobTable, machine: str, timeout: float | None) -> 
                     f"{machine} is drained, but has not finished job {ids[0]!r}{more}",
                     details={"jobs": ids},
                 )
-            # All of them have to end, so one is enough to wait for.
+            # All these keys have to go, so it is enough to wait for one of them and then read again.
             await wait_keys(table.kv, [held[-1], drained_key], until="deleted", any=True, deadline=deadline)
 
     await through_outages(table.kv, deadline, f"the jobs of {machine}", wait)
 
 
 async def _held_by(table: JobTable, machine: str) -> list[bytes]:
-    """The keys that show work of a drained machine. Raises JobState if it is not drained, and Compacted."""
+    """The keys that show unfinished work on a drained machine. Raises JobState if it is not drained, or Compacted."""
     done = await table.kv.txn().then(Get(table.drained_key(machine))).commit()
     if not ranges_of(done)[0].kvs:
         raise JobState(f"{machine} is not drained, or was reinstated: it may start further jobs")

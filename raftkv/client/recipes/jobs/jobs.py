@@ -1,9 +1,9 @@
-"""Jobs: tasks with a state, claimed by workers, so that neither a failed nor a late worker can corrupt the state.
+"""The public interface of the job queue. Neither a failed nor a late worker can corrupt the state of a job.
 
-This file has the interface. keys.py has the keys, table.py the transaction behind each change, model.py the rules,
-claiming.py how a worker gets its next job, reporting.py what it reports, batching.py how `work` does both for many jobs
-at once, and upkeep.py what happens to the jobs of failed workers.
-submitting.py writes new jobs, bulk.py changes many at once, and watching.py follows their changes.
+keys.py describes the keys, model.py the state changes, and table.py the transaction behind each change. submitting.py
+writes new jobs, bulk.py changes many at once, and watching.py follows their changes. claiming.py finds a worker's next
+job, reporting.py sends its reports, and batching.py lets `work` do both for many jobs at once. upkeep.py handles the
+jobs of failed workers.
 
 `blocking/jobs.py` forwards to this file.
 """
@@ -79,13 +79,18 @@ if TYPE_CHECKING:
 
 
 class AsyncJobClaim(AsyncHold):
-    """A claimed job.
+    """A worker's claim on a running job, returned by `claim` and passed to the handler of `work`.
 
-    Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
-    It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
+    Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`
+    completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that ends the
+    program, or a cancelled task) gives the job back.
 
-    All reports are repeated through an outage, for as long as the claim is valid. After a lost claim, the next attempt
+    Reports are retried through an outage for as long as the claim is valid. After the claim is lost, the next attempt
     of the job starts only when this block or this worker's lease has ended.
+
+    Attributes:
+        job: The job as it was when this attempt started.
+        rank: The index of this worker among the workers of the job, from 0.
     """
 
     def __init__(self, jobs: "AsyncJobs", started: StartedJob, batcher: Batcher | None = None) -> None:
@@ -97,6 +102,8 @@ class AsyncJobClaim(AsyncHold):
         self._unfinished_report: Report | None = None
         self._attempt = attempt
         self._stopping = new_event(jobs.kv)
+        # Taken back: `work` was stopped, and its grace period is over. Cut short: the handler may not have run to its
+        # end, so the job has to be given back.
         self._is_taken_back = self._is_cut_short = False
         self._is_told_lost = False
         """Whether `valid_for` or `heartbeat` has told the handler that the claim is taken back."""
@@ -114,30 +121,43 @@ class AsyncJobClaim(AsyncHold):
 
     @property
     def stopping(self) -> "asyncio.Event":
-        """An event, set when `work` is stopped. The claim is still valid, so the handler can save its state.
+        """An event that is set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
-        A handler that has seen this event set gives its job back when it ends, unless it has called `complete`.
+        If a handler has seen this event set, its job is given back when it ends, unless it has called `complete`.
         """
         return self._stopping
 
     @property
     def lost(self) -> "asyncio.Event":
-        """An event, set when the work has to stop: the job was cancelled or exceeded a time limit, its lease has ended
-        or may have expired, or `work` was stopped more than `grace` seconds ago.
+        """An event that is set when the work has to stop.
+
+        That is the case when the job was cancelled or has exceeded a time limit, when the claim's lease has ended or
+        may have expired, or when `work` was stopped more than `grace` seconds ago.
         """
         return super().lost
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
+        """The seconds from now for which the claim cannot expire. It can still be lost earlier: see `lost`."""
         seconds = super().valid_for
         self._is_told_lost |= self._is_taken_back and seconds <= 0
         return seconds
 
     async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
-        """Report the progress as text, and a link to more of it, such as the job's log.
+        """Report the progress of the job, and check that the claim is still held.
 
-        Raises FencingTokenStale when the claim is lost: the job was cancelled, timed out, or queued again.
+        Only a report with `progress` or `link` restarts the job's `progress_limit`.
+
+        Args:
+            progress: The progress, which is stored as text of at most 1 KiB. By default the previous text stays.
+            link: Where to see more, such as the URL of the job's log. By default the previous link stays.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         self._lease.check_owner()
         self._is_told_lost |= self._is_taken_back  # the error tells the handler to stop
@@ -145,26 +165,55 @@ class AsyncJobClaim(AsyncHold):
         return await self._jobs.heartbeat(self.id, self.token, progress, link=link)
 
     async def complete(self, result: object = "") -> Job:
-        """Report success. Raises FencingTokenStale when the claim is lost: then the result is discarded.
+        """Report success, which ends the claim.
 
-        The result is kept as text: bytes are decoded, other values are stored as JSON. A job for several workers has
-        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has
-        failed.
+        A job for several workers has succeeded when all of them have completed it.
+
+        Args:
+            result: The result, which is stored as text: bytes are decoded, and other values become JSON.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost, and the result is discarded.
+            InvalidRequest: The result is too large. The job has then failed.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         self._check_not_taken_back()
         return await self._end(self._reporter.success(self.id, self.token, result, self._known))
 
     async def fail(self, error: object, *, retry: bool = True) -> Job:
-        """Report a failure, by a text or an exception.
+        """Report that the attempt has failed, which ends the claim. The job is tried again if an attempt is left.
 
-        The job is queued again unless this was its last attempt or `retry` is False. Raises FencingTokenStale.
+        Args:
+            error: The cause, as a text or an exception.
+            retry: If False, the job fails now, even if attempts are left.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._end(self._reporter.failure(self.id, self.token, error, retry, self._known))
 
     async def nack(self, *, delay: float = 0.0) -> Job:
-        """Queue the job again, for any worker, at once or after `delay` seconds. This does not count as an attempt.
+        """Give the job back, so that any worker can claim it. This does not count as an attempt.
 
-        After the third time in a row, a job waits by itself: 2, 4, 8 ... 60 seconds. Raises FencingTokenStale.
+        `give_back` is the older name of `nack`.
+
+        Args:
+            delay: The seconds until the job is queued again. By default it is queued at once, but a job that was given
+                back more than three times in a row waits 2, 4, 8 and at most 60 seconds.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         check_duration(delay, "delay")
         return await self._end(self._reporter.give_back(self.id, self.token, delay, self._known))
@@ -174,10 +223,14 @@ class AsyncJobClaim(AsyncHold):
 
     @property
     def _known(self) -> Attempt | None:
-        """With one worker, the attempt is as it began unless the job was changed since, which the cluster checks."""
+        """The attempt as it began, which saves a report one read. None if other workers can change it.
+
+        The report's transaction checks that the job has not been changed since.
+        """
         return self._attempt if self.job.workers == 1 else None
 
     async def _end(self, report: Report) -> Job:
+        """Send the report that ends the claim. If this is interrupted, `_withdraw` finishes the report later."""
         self._lease.check_owner()
         self._is_reported, self._unfinished_report = True, report
         try:
@@ -200,7 +253,8 @@ class AsyncJobClaim(AsyncHold):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
+        # The second case is a forked child that exits through its parent's block, and must not report.
+        if not self._is_open or (error is not None and self._lease.is_inherited):
             return
         was_held = self._lease.valid_for > 0
         try:
@@ -215,7 +269,8 @@ class AsyncJobClaim(AsyncHold):
             else:
                 await self.fail(failure(error))
         except RaftKVError as refusal:
-            # The work was done under the claim, and only an outage has kept its report from arriving in time.
+            # If the claim was valid when the block ended and has expired since, only an outage has delayed the report.
+            # That is logged instead of raised.
             is_late = was_held and self._lease.valid_for <= 0
             if error is None and not is_late:
                 raise
@@ -227,11 +282,11 @@ class AsyncJobClaim(AsyncHold):
 
     @property
     def _is_unreported(self) -> bool:
-        """Whether the worker has not said yet how its work has ended."""
+        """Whether the claim is open and the worker has not yet reported an outcome."""
         return self._is_open and not self._is_reported
 
     async def _withdraw(self) -> None:
-        """Finish a report that was interrupted, or else give the job back: nobody works on it any more."""
+        """Finish an interrupted report, or else give the job back, because nobody works on it any more."""
         report, claimer = self._unfinished_report, self._jobs._claimer
         job_id, key, ended_at = self.id, self._attempt.claim.key, self._held.ended_at or time()
         self._close()
@@ -248,14 +303,15 @@ class AsyncJobClaim(AsyncHold):
 
         await free_eventually(self._jobs.kv, self._lease, f"end the claim of job {job_id}", free)
 
-    # For `work`.
+    # The methods below are called by `work` (work_loop.py).
 
     async def _until_lost(self) -> None:
+        """Wait for `lost` in a way that does not count as the handler having seen the event."""
         lost: Any = self._watch.lost
         await lost.wait_unseen()
 
     def _take_back(self) -> None:
-        """Tell the handler that the claim is lost. The cluster keeps it until the block ends."""
+        """Tell the handler that the claim is lost. In the cluster, the claim stays until the block ends."""
         self._is_taken_back = True
         self._watch.lose()
 
@@ -269,29 +325,32 @@ class AsyncJobClaim(AsyncHold):
 
     @property
     def _was_stopped(self) -> bool:
-        """Whether the work may have ended early because of a stop. Work that has not seen it has run in full."""
+        """Whether a stop may have ended the handler early. A handler that never saw the stop has run in full."""
         return self._is_cut_short or self._has_seen_take_back or _was_seen_set(self._stopping)
 
     def _on_work_ended(self) -> None:
-        """The attempt ends now, however late its report begins."""
+        """Record the present time as the end of the attempt, however late its report is sent."""
         self._held.ended_at = time()
 
     def _on_returned(self, result: object) -> None:
-        """The work is done. From now on, neither a stop nor a cancellation gives the job back."""
+        """Prepare the report of success, so that a later stop or cancellation does not give the job back."""
         if self._is_unreported and not self._was_stopped:
             self._held.has_returned = True
             self._unfinished_report = self._reporter.success(self.id, self.token, result, self._known)
 
 
 def _was_seen_set(event: Any) -> bool:
-    """Of an event that `new_event` has made."""
+    """Whether the program has observed the event as set. The event must come from `new_event`."""
     return bool(event.was_seen_set)
 
 
 class AsyncJobs(AsyncWorkQueue):
-    """A queue of jobs and their states; made by `kv.jobs(name)`.
+    """A queue of jobs, each with a state, attempts and a history; returned by `kv.jobs(name)`.
 
-    All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
+    Each change of a job is one transaction, and a worker's report counts only while the worker holds its claim. When a
+    worker fails, its lease expires and the job is tried again. So the work of a job can be done more than once.
+
+    All claims of one object share a lease. `close`, or the end of the object's `with` block, revokes it.
     """
 
     _choice: JobChoice
@@ -358,13 +417,75 @@ class AsyncJobs(AsyncWorkQueue):
         after: float = 0.0,
         pause: float = 0.0,
     ) -> Job:
-        """Submit a job. It is queued at once, unless it has to wait for something.
+        """Submit a job. It is queued at once, unless it is on hold or has to wait for a time or for other jobs.
 
-        `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
-        Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
-        options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
-        JobNotFound when there is no job with an id in `needs` or `follows`, or with the labels to wait for. Raises
-        PermissionDenied when `tenant` is neither the user nor one of its roles.
+        Give a `job_id` if the call may be repeated, so that it cannot create a second job. For all durations, 0 means
+        no limit or no wait.
+
+        Args:
+            payload: Text, or a JSON value such as a dict. A JSON value is stored as its JSON text, and the worker reads
+                it with `claim.job.json()`.
+            job_id: The id of the job, without "/". Submitting the same job with the same id again returns the existing
+                job. By default an id is generated.
+            priority: Jobs with a larger priority are claimed first.
+            attempts: The maximum number of attempts.
+            run_limit: The maximum duration of one attempt, in seconds.
+            workers: How many workers run the job together. It starts when all of them have claimed it.
+            labels: Names and values by which jobs can be listed, changed and waited for.
+            hold: If True, the job waits until `unblock` is called for it. It cannot also wait for a time or for other
+                jobs.
+            delay: The seconds that the job waits before it is queued. By default it does not wait.
+            every: Makes the job recurring: it does not run itself, but a new job (a run) is created from it at this
+                interval in seconds. A run is skipped while the previous one has not ended.
+            cron: Like `every`, but runs are created at the times of an expression such as "0 6 * * mon-fri". This needs
+                the package's extra `cron`.
+            zone: The time zone of `cron`. The default is "UTC".
+            missed: What happens after times of `cron` were missed, as in an outage: "once" (the default) creates one
+                run, and "skip" creates none.
+            needs: The ids of the jobs that must succeed before this job is queued. For a job with `cron`, they are
+                other jobs with `cron`, and each of its runs needs their latest runs.
+            follows: The ids of the jobs that must end, with or without success, before this job is queued.
+            needs_labels: Like `needs`, for all jobs that have these labels when this job is submitted.
+            follows_labels: Like `follows`, for all jobs that have these labels when this job is submitted.
+            max_failures: When this many jobs with this option and the same `labels` have failed or timed out, the ones
+                that still wait are cancelled. 0 means no limit.
+            retry_delay: The seconds between a failed attempt and the next one. The time doubles with each attempt, up
+                to an hour or `retry_delay`, whichever is longer. By default the job is queued again at once.
+            keep: The job is removed this many seconds after it has succeeded or was cancelled. By default it stays.
+            keep_failed: The job is removed this many seconds after it has failed or timed out. By default it stays.
+            retry_timed_out: If True, an attempt that exceeds `run_limit` is followed by another one, if any is left. By
+                default the job ends as "timed_out".
+            progress_limit: An attempt fails when its worker reports no progress for this many seconds.
+            resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
+                number is a minimum.
+            tenant: The owner of the job, for lists, usage reports and the quotas of a pool. With authentication it must
+                be the user, which is the default, or one of the user's roles.
+            priority_class: The priority class of the job in the pool of its worker.
+            directory: The directory in which `raftkv job work` runs the payload, which is a shell line or a list of
+                words. Other workers would ignore `directory` and `env`, so a job with either of them also asks for the
+                resource `raftkv.runs`, which `raftkv job work` has.
+            env: Additional environment variables for that command. Everyone who can read the job sees them.
+            after: The older name of `delay`.
+            pause: The older name of `retry_delay`.
+
+        Returns:
+            The new job, or the existing one if the same job was submitted with this `job_id` before.
+
+        Raises:
+            InvalidRequest: An option is invalid, a different job has this id, or a job without `cron` needs a recurring
+                job.
+            JobNotFound: No job has an id in `needs` or `follows`, or the labels to wait for.
+            PermissionDenied: `tenant` is neither the user nor one of the user's roles.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> jobs = kv.jobs("train")
+            >>> job = await jobs.submit({"lr": 0.1}, job_id="a", attempts=5, retry_delay=30)
+            >>> job.state, job.json()
+            ('queued', {'lr': 0.1})
+            >>> job = await jobs.submit("evaluate", needs=["a"])
+            >>> job.state, job.waits_for
+            ('submitted', ['a'])
         """
         job = NewJob(
             payload,
@@ -401,21 +522,42 @@ class AsyncJobs(AsyncWorkQueue):
         return (await self.submit_all([job]))[0]
 
     async def submit_all(self, jobs: Iterable[NewJob | Payload]) -> Sequence[Job]:
-        """Submit several jobs, in this order, so that later ones can need earlier ones.
+        """Submit several jobs in order, so that later ones can depend on earlier ones.
 
-        A payload stands for a job without options.
+        If an option, an id or a dependency is wrong, nothing is submitted. Otherwise the jobs are written in batches.
+        If a write fails, `details["submitted"]` of the error has the ids of the jobs that are known to exist, and
+        `details["unconfirmed"]` the ids of all others, in order. Some unconfirmed jobs may exist if the error's
+        `may_have_happened` is true: submit them again with these ids, so that none is duplicated.
 
-        Returns them. Raises what `submit` raises. When an option, an id or a dependency is wrong, nothing is submitted.
-        The jobs are written in batches. If a write fails, `details["submitted"]` of the error has the ids of the jobs
-        that are known to exist, and `details["unconfirmed"]` those of all others, in their order. Some of these may
-        exist if the error `may_have_happened`: submit them again with these ids, so that none is doubled.
+        Args:
+            jobs: `raftkv.NewJob` objects, or payloads for jobs without options.
+
+        Returns:
+            The jobs, in the same order.
+
+        Raises:
+            InvalidRequest: As for `submit`.
+            JobNotFound: A dependency does not exist.
+            PermissionDenied: A tenant is neither the user nor one of the user's roles.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._submitter.submit(jobs, self._worker)
 
     async def unblock(self, job_id: str) -> Job:
-        """Queue a job that is on hold, or that waits for a time or for other jobs.
+        """Queue a job now that is on hold, or that waits for a time or for other jobs.
 
-        Raises JobNotFound, or JobState when it does not wait.
+        `release` is the older name of `unblock`.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            The queued job.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            JobState: The job is not in the state "submitted", or is recurring.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._table.change(job_id, lambda job: job.released(self._worker))
 
@@ -423,10 +565,21 @@ class AsyncJobs(AsyncWorkQueue):
     """The older name of `unblock`."""
 
     async def retry(self, job_id: str) -> Job:
-        """Queue a job again that has failed, has timed out or was cancelled. It has all its attempts again.
+        """Queue a failed, timed-out or cancelled job again, with all its attempts.
 
-        It waits for the jobs that it needs, unless they have succeeded. A recurring one makes new jobs again. Raises
-        JobNotFound, also when a job that it still needs was removed, or JobState in any other state.
+        The job first waits for the jobs that it needs, unless they have succeeded. A recurring job starts to create
+        runs again.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            The job after the change.
+
+        Raises:
+            JobNotFound: The job does not exist, or a job that it still needs was removed.
+            JobState: The job has succeeded, or has not ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         while True:
             job = await self._table.get(job_id)
@@ -437,19 +590,51 @@ class AsyncJobs(AsyncWorkQueue):
                 return (await recheck_dependencies(self._table, [written]))[0]
 
     async def cancel(self, job_id: str) -> Job:
-        """Cancel a job.
+        """Cancel a job that waits or runs.
 
-        Its workers lose their claims: `lost` is set, and later reports are refused. Raises JobNotFound, or JobState
-        when it has already ended.
+        Its workers lose their claims: `lost` is set, and their later reports are refused.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            The cancelled job.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            JobState: The job has already ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._table.change(job_id, lambda job: job.cancelled(self._worker))
 
     async def show(self, job_id: str) -> Job:
-        """The job. Raises JobNotFound."""
+        """Read a job.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            The job as it is now.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await self._table.get(job_id)
 
     async def explain(self, job_id: str) -> str:
-        """Why the job does not run, as a sentence; "" if it runs or has succeeded. Raises JobNotFound."""
+        """Explain why a job is not running.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            An explanation for people, or "" if the job is running or has succeeded.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await reason(self.kv, self._prefix, await self.show(job_id))
 
     async def list(
@@ -460,9 +645,20 @@ class AsyncJobs(AsyncWorkQueue):
         owner: str | None = None,
         limit: int = 0,
     ) -> builtins.list[Job]:
-        """The jobs in the order of submission, optionally only those in `state`, with all of `labels`, and of `owner`.
+        """List the jobs that match all given filters. Without a filter, list all jobs.
 
-        With `limit`, only so many, the first ones. Raises InvalidRequest.
+        Args:
+            state: Only jobs in this state.
+            labels: Only jobs that have all of these labels.
+            owner: Only jobs with this `owner`.
+            limit: Return only this many jobs, the oldest ones. 0 means no limit.
+
+        Returns:
+            The jobs, in the order of submission.
+
+        Raises:
+            InvalidRequest: The state is unknown, or the limit is negative.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         if limit < 0:
             raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
@@ -472,18 +668,34 @@ class AsyncJobs(AsyncWorkQueue):
     async def scan(
         self, *, state: State | None = None, labels: Mapping[str, str] | None = None, owner: str | None = None
     ) -> AsyncIterator[Job]:
-        """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
+        """Iterate over the jobs that `list` would return, page by page, for queues that do not fit into memory.
 
-        Raises InvalidRequest.
+        Args:
+            state: Only jobs in this state.
+            labels: Only jobs that have all of these labels.
+            owner: Only jobs with this `owner`.
+
+        Yields:
+            The matching jobs, in no particular order.
+
+        Raises:
+            InvalidRequest: The state is unknown.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         _check_state(state)
         async for job in self._listing.scan(state, labels, owner):
             yield job
 
     async def remove(self, job_id: str) -> None:
-        """Delete a job that has ended. Raises JobNotFound, or JobState when it has not ended.
+        """Delete a job that has ended. If it has not succeeded, the jobs that still wait for its success fail.
 
-        Jobs that still wait for its success have failed.
+        Args:
+            job_id: The id of the job.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            JobState: The job has not ended. Cancel it first.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         while True:
             job = await self.show(job_id)
@@ -501,11 +713,26 @@ class AsyncJobs(AsyncWorkQueue):
         labels: Mapping[str, str] | None = None,
         owner: str | None = None,
     ) -> Sequence[str]:
-        """Cancel, unblock, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
+        """Cancel, unblock, retry or remove all jobs that match the filters. At least one filter is required.
 
-        Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        A retry starts the count for `max_failures` again. It leaves cancelled recurring jobs alone.
-        Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
+        Jobs whose state does not allow the action are skipped. The jobs are changed in batches, so some may have been
+        changed when the call fails.
+
+        Waiting jobs are cancelled before running ones, so that the workers which become free start none of them. A
+        retry resets the count for `max_failures`, and skips cancelled recurring jobs.
+
+        Args:
+            action: "cancel", "unblock", "retry" or "remove". "release" is the older name of "unblock".
+            state: Only jobs in this state.
+            labels: Only jobs that have all of these labels.
+            owner: Only jobs with this `owner`.
+
+        Returns:
+            The ids of the changed jobs, in the order of submission.
+
+        Raises:
+            InvalidRequest: The action or the state is unknown, or no filter is given.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         if action not in IS_POSSIBLE and action != "release":
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
@@ -515,43 +742,86 @@ class AsyncJobs(AsyncWorkQueue):
         return await BulkChange(self._table, action, self._worker).apply(chosen)
 
     async def prioritize(self, job_id: str, priority: int) -> Job:
-        """Give a job another priority. For a running one it holds from its next attempt on.
+        """Change the priority of a job. For a running job, it applies from the next attempt on.
 
-        Raises JobNotFound, or JobState when it has ended.
+        Args:
+            job_id: The id of the job.
+            priority: The new priority. Jobs with a larger one are claimed first.
+
+        Returns:
+            The job after the change.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            JobState: The job has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         priority = checked_priority(priority)
         return await self._table.change(job_id, lambda job: job.prioritized(priority))
 
     async def pause(self) -> None:
-        """Start no more jobs of this queue until `resume`. Running ones go on, and new ones can be submitted."""
+        """Start no more jobs of this queue until `resume`. Running jobs continue, and new ones can be submitted.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self.kv.txn().then(Put(self._table.paused_key, self._worker), wake_workers(self._prefix)).commit()
 
     async def resume(self) -> None:
-        """End a `pause`."""
+        """Let the jobs of a paused queue start again. It is no error if the queue is not paused.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self.kv.txn().then(Delete(self._table.paused_key), wake_workers(self._prefix)).commit()
 
     async def workers(self) -> Sequence[Worker]:
-        """The workers of this queue: what they have, what they do, and which are set aside because job
-        after job fails.
+        """List the workers of this queue, with their resources, their jobs, and the failures of their machines.
+
+        Returns:
+            The workers, sorted by name.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._workers.list()
 
     async def _expect_back(self, job_id: str, token: Revision) -> None:
-        """For the command line: its worker is usually a loop of the shell, which has no process between two jobs."""
+        """Keep counting the worker of this claim for a short time after its process has exited.
+
+        The command line calls this: its worker is usually a shell loop, which has no process between two jobs.
+        """
         await self._workers.expect_back(job_id, token)
 
     async def reinstate(self, worker: str) -> None:
-        """Let the machine of a worker that was drained or set aside claim jobs again, as after its repair."""
+        """Let a machine that was drained or set aside claim jobs again, for example after its repair.
+
+        Args:
+            worker: The name of the machine, or of one of its workers.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
         await drains.end_drain(self._table, job_model.machine_of(name))
         await self._workers.forget_failures(name)
 
     async def drain(self, machine: str, *, reason: str = "") -> bool:
-        """Let a machine start no more jobs of this queue until `reinstate`, also after its restart.
+        """Stop a machine from starting jobs of this queue until `reinstate`. Its running jobs continue.
 
-        Its running jobs go on. `machine` is the name of a worker, with or without `:NUMBER`. `reason` is shown with it.
-        Returns False, and logs a warning, if the queue has no worker there: the machine is down, or its name is
-        misspelled. It is drained all the same. Raises InvalidRequest for an empty name.
+        The drain outlasts a restart of the machine. Workers before version 0.3.2 ignore it, which logs a warning.
+
+        Args:
+            machine: The name of a worker, with or without `:NUMBER`.
+            reason: A text that is shown with the drained machine.
+
+        Returns:
+            Whether the queue has a worker on that machine. If not, the machine is down or its name is misspelled, and a
+            warning is logged. It is drained in either case.
+
+        Raises:
+            InvalidRequest: The name is empty.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         name = drains.machine_named(as_text(machine))
         known = {worker.machine for worker in await self._workers.list()}
@@ -565,34 +835,73 @@ class AsyncJobs(AsyncWorkQueue):
         return name in known
 
     async def wait_drained(self, machine: str, timeout: float | None = None) -> None:
-        """Wait through any outage until a drained machine has no job of this queue.
+        """Wait until a drained machine has finished all its jobs of this queue. The wait continues through outages.
 
-        Raises NotAcquired after `timeout` seconds (None: no limit), and JobState if the machine is not drained, or is
-        reinstated meanwhile.
+        Args:
+            machine: The name of a worker, with or without `:NUMBER`.
+            timeout: The most seconds to wait. None means no limit.
+
+        Raises:
+            NotAcquired: The machine still has jobs after `timeout`. `details["jobs"]` has their ids.
+            JobState: The machine is not drained, or was reinstated during the wait.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
         """
         await drains.wait_drained(self._table, drains.machine_named(as_text(machine)), timeout)
 
     async def drained(self) -> Sequence[DrainedMachine]:
-        """The drained machines by name, also those that have no worker now."""
+        """List the drained machines, including those that have no worker now.
+
+        Returns:
+            The machines, sorted by name.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return [*(await drains.read_drained(self._table)).values()]
 
     async def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
-        """What the ended attempts of this queue have used: rows of `day`, `tenant`, `resource` and `seconds`, sorted.
+        """Report the resources that the ended attempts of this queue have used, including those of removed jobs.
 
-        `seconds` is amount times seconds times workers. `since` and `until` are the first and the last day in UTC, as
-        dates or as texts such as "2026-01-31"; by default there is no limit. Raises InvalidRequest for other values.
+        Args:
+            since: The first day in UTC, as a date or a text such as "2026-01-31". None means no limit.
+            until: The last day, in the same form. None means no limit.
+
+        Returns:
+            One row for each day, tenant and resource, sorted in this order. Its `seconds` is the amount times the
+            duration times the number of workers.
+
+        Raises:
+            InvalidRequest: `since` or `until` is not a date.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await read_usage(self.kv, self._prefix, since, until)
 
     async def is_paused(self) -> bool:
-        """Whether the queue is paused."""
+        """Check whether the queue is paused.
+
+        Returns:
+            True between `pause` and `resume`.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await self.kv.get_kv(self._table.paused_key) is not None
 
     async def watch(self, job_id: str = "") -> AsyncIterator[Job]:
-        """Yield each job that changes from now on.
+        """Follow the changes of one job or of all jobs. The watch continues through outages.
 
-        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound. It goes on through
-        any outage. If the history was compacted meanwhile, it yields only the last of the missed changes of a job.
+        If the history was compacted during an outage, only the last of the missed changes of a job is yielded.
+
+        Args:
+            job_id: Yield this job now, and after each change until it ends. By default, every job is yielded whenever
+                it changes from now on.
+
+        Yields:
+            A job as it is after a change.
+
+        Raises:
+            JobNotFound: The job `job_id` does not exist.
+            RaftKVError: The cluster has refused the call.
         """
         changes: Any = changes_of(self._table, job_id) if job_id else changes_of_all(self._table)
         async with aclosing(changes):
@@ -600,25 +909,65 @@ class AsyncJobs(AsyncWorkQueue):
                 yield job
 
     async def wait(self, job_id: str) -> Job:
-        """Wait through any outage until a job has ended, with or without success, and return it.
+        """Wait until a job has ended, with or without success. The wait has no limit, and continues through outages.
 
-        Raises JobNotFound, or JobState as soon as it cannot start: a job that it needs, also through others, has ended
-        without success. `details["needed"]` is the id of that job.
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            The ended job. Its `state` says whether it has succeeded.
+
+        Raises:
+            JobNotFound: The queue has no job with this id.
+            JobState: The job cannot start, because a job that it needs, directly or through others, has ended without
+                success. `details["needed"]` is the id of that job.
+            RaftKVError: The cluster has refused the call.
+
+        Examples:
+            >>> async with kv.jobs("train") as jobs:
+            ...     job = await jobs.submit("model-7")
+            ...     async with await jobs.claim() as claim:  # usually in another process
+            ...         _ = await claim.complete("loss 0.07")
+            ...     job = await jobs.wait(job.id)
+            >>> job.state, job.result
+            ('succeeded', 'loss 0.07')
         """
         return await wait_for_end(self._table, job_id, self.reap)
 
     async def summary(self, *, labels: Mapping[str, str] | None = None, owner: str | None = None) -> JobSummary:
-        """How many jobs are in each state, optionally only of those with all of `labels` and of this `owner`."""
+        """Count the jobs in each state. Recurring jobs are not counted, but their runs are.
+
+        Args:
+            labels: Only jobs that have all of these labels.
+            owner: Only jobs with this `owner`.
+
+        Returns:
+            The counts.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await summarize(self._table, job_model.as_labels(labels), owner)
 
     async def wait_all(
         self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
     ) -> JobSummary:
-        """Wait through any outage until each job with all of `labels` has ended or cannot start, and count them.
+        """Wait until every job with these labels has ended or cannot start.
 
-        `has_succeeded` of the result says whether all have succeeded. Jobs that are submitted or removed meanwhile
-        count, too. `on_progress`, a plain function, is called with the summary at the start and after each change.
-        Raises JobNotFound when no job has these labels, or InvalidRequest without labels.
+        The wait has no limit, and continues through outages. Jobs that are submitted or removed meanwhile count too.
+
+        Args:
+            labels: The labels that the jobs must all have. At least one is required.
+            on_progress: A plain function that is called with the summary at the start and after each change.
+
+        Returns:
+            The final counts. Their `has_succeeded` says whether all jobs have succeeded.
+
+        Raises:
+            JobNotFound: No job has these labels.
+            InvalidRequest: `labels` is empty.
+            TypeError: `on_progress` is a coroutine function.
+            RaftKVError: The cluster has refused the call.
         """
         if not labels:
             raise InvalidRequest("wait_all needs at least one label")
@@ -630,21 +979,43 @@ class AsyncJobs(AsyncWorkQueue):
 
     @begins_block
     async def claim(self, timeout: float | None = None) -> AsyncJobClaim:
-        """Claim the next job and wait until it starts, for `timeout` seconds at most (None: no limit; 0: do not wait).
+        """Claim the next job, and wait until it starts. The wait continues through outages.
 
-        A job for several workers starts when all of them have claimed it. This also does what `reap` does, now and
-        then and when there is nothing else to do. Raises NotAcquired when no job started in time.
+        A job for several workers starts when all of them have claimed it. From time to time, and when there is no job,
+        this call also does the upkeep that `reap` does.
+
+        Args:
+            timeout: The most seconds to wait. None means no limit, and 0 takes only a job that can start now.
+
+        Returns:
+            The claim. Use it in a `with` block, or end it with `complete`, `fail` or `nack`.
+
+        Raises:
+            NotAcquired: No job has started within `timeout`.
+            InvalidRequest: The machines of this queue use a pool, so only `raftkv job work --pool` may claim its jobs.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
+
+        Examples:
+            >>> async with kv.jobs("train") as jobs:
+            ...     job = await jobs.submit("model-7")
+            ...     async with await jobs.claim(timeout=10) as claim:
+            ...         print(claim.job.payload, claim.job.attempt)
+            ...     print((await jobs.show(job.id)).state)
+            model-7 1
+            succeeded
         """
         return await self._claim(timeout, self._next, AsyncJobClaim._withdraw)
 
     async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
         started = None
         while started is None:
-            with suppress(Compacted):  # between two reads at one revision: the next try reads a newer one
+            # A compaction can come between two reads at one revision. The next try uses a newer revision.
+            with suppress(Compacted):
                 started = await self._claimer.claim(idle)
         try:
             return AsyncJobClaim(self, started)
-        except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it
+        # A signal handler can raise here. The job must not stay claimed without an object that ends the claim.
+        except BaseException:
             await self._give_back(started)
             raise
 
@@ -657,7 +1028,7 @@ class AsyncJobs(AsyncWorkQueue):
         return AsyncJobClaim(self, started, batcher)
 
     async def _fill(self, slots: Slots, timeout: float | None) -> None:
-        """As `claim`, for `work`: start jobs in `slots`, of which the caller has reserved one."""
+        """The `claim` of `work`: claim jobs and start their handlers in `slots`. The caller has reserved one slot."""
 
         async def run_next(idle: IdleWorker) -> None:
             while True:
@@ -665,23 +1036,32 @@ class AsyncJobs(AsyncWorkQueue):
                     started = await self._claimer.claim(idle)
                 except Compacted:
                     continue
-                # The handler starts before the worker has written that it is not idle any more.
+                # Start the handler first, so that it need not wait for the write that ends this worker's idle state.
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
-                await let_tasks_run(self.kv, turns=2)  # the task of the job, which starts that of the handler
-                # A coordinator with a slot to spare stays one, which saves the writes to leave and to enter again.
+                # One turn starts the task of the job, and the second turn starts the task of its handler.
+                await let_tasks_run(self.kv, turns=2)
+                # The coordinator of the idle workers keeps that role while it has a free slot. This saves the writes
+                # for giving up the role and taking it again.
                 if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:
                     return None
 
         async def keep(_: None) -> None:
-            """The handlers have the claims."""
+            """There is nothing to withdraw, because the handlers own the claims."""
 
         await self._claim(timeout, run_next, keep)
 
     async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
-        """Claim one job after the other: `async for claim in jobs.claims(): async with claim: ...`.
+        """Claim one job after the other, as repeated calls of `claim` do.
 
-        Ends when none has started for `timeout` seconds (None: never).
+        Args:
+            timeout: End the iteration when no job has started for this many seconds. None means never.
+
+        Yields:
+            The next claim. Use each one in a `with` block.
+
+        Raises:
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
         """
         while True:
             try:
@@ -700,67 +1080,146 @@ class AsyncJobs(AsyncWorkQueue):
         stop: StopEvent | None = None,
         signals: bool = True,
     ) -> None:
-        """Call `handler(claim)` for one job after the other, and for up to `concurrency` jobs at the same time.
+        """Run a worker: claim one job after the other, and call `handler(claim)` for each.
 
-        What it returns is the result of the job, and an exception fails the attempt. With asyncio, the handler is a
-        coroutine function, and is cancelled when its claim is lost. This call returns when no job runs and there was
-        none for `timeout` seconds. With None it waits for jobs through any outage, until it is stopped.
+        The handler's return value is the result of the job, and an exception fails the attempt.
 
-        It is stopped by the event `stop`, by `close` of this object or its client, and in the main thread by SIGTERM or
-        Ctrl-C. The program's own handler gets the signal, too; `signals=False` leaves the signals alone. After a stop
-        it claims no more jobs, and sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when
-        all handlers have ended. It gives back the jobs of those that have seen one of these events set, were cancelled,
-        or have failed after the signal.
+        The worker is stopped by the event `stop`, by `close` of this object or of its client, and in the main thread by
+        SIGTERM or Ctrl-C. It then claims no more jobs and sets `claim.stopping`, and `grace` seconds later it sets
+        `claim.lost`. The call returns when all handlers have ended. A job is given back if its handler has seen one of
+        these two events set, was cancelled, or has failed after the signal.
 
-        Raises TypeError for the wrong kind of handler, and the errors of `claim`.
+        Args:
+            handler: The function that does a job. With the asyncio client it is a coroutine function, and is cancelled
+                when its claim is lost. With the blocking client it is a plain function.
+            concurrency: The most jobs that run at the same time.
+            timeout: Return when no job is running and none has started for this many seconds. With None, the worker
+                waits for jobs through any outage until it is stopped.
+            grace: The seconds that running handlers get after a stop, before their claims are lost.
+            stop: An event, such as `threading.Event()`, that stops the worker when it is set.
+            signals: Whether SIGTERM and Ctrl-C stop the worker. The program's own signal handler gets the signal too.
+                False leaves the signals alone.
+
+        Raises:
+            TypeError: The handler is the wrong kind of function, or `stop` is not an event.
+            InvalidRequest: An argument is out of range, or as for `claim`.
+            RaftKVError: The cluster is unavailable at the end of `timeout`, or has refused the call.
+
+        Examples:
+            >>> async def double(claim):
+            ...     return 2 * claim.job.json()
+            >>> async with kv.jobs("numbers") as jobs:
+            ...     job = await jobs.submit(21)
+            ...     await jobs.work(double, timeout=0)
+            ...     print((await jobs.show(job.id)).result)
+            42
         """
         await work_async(self, AsyncJobClaim, handler, concurrency, timeout, grace, stop, signals)
 
     async def close(self) -> None:
         """Stop `work` and wait for its end, then revoke the lease of the claims. Unfinished jobs can be claimed again.
 
-        In a handler it returns at once, and `work` revokes the lease at its end.
+        Called in a handler, it returns at once, and `work` revokes the lease when it ends. It raises no error if the
+        cluster is unavailable: the lease then expires.
         """
         calls = [call for call in list(self._work_calls) if call.process_id == os.getpid()]
         for call in calls:
             call.closes = True
             call.stop()
         if handling_for.get() in calls:
-            return  # `work` waits for the caller
+            return  # the caller is a handler, and `work` waits for it
         for call in calls:
             await call.wait()
         if all(call.ended.is_set() for call in calls):
             await super().close()
 
     async def reap(self) -> Sequence[str]:
-        """Queue or fail the jobs whose workers have failed, and end those that exceeded their run limit.
+        """Do the upkeep of the queue now. Programs rarely need this, because `claim` and the leader do it too.
 
-        Also queues the jobs whose time has come. Returns the ids of the former. `claim` does this too.
+        The jobs of failed workers are queued again or fail, attempts that have exceeded their run limit end, and
+        delayed jobs whose time has come are queued.
+
+        Returns:
+            The ids of the jobs whose attempts this call has ended.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._upkeep.look_at_all()
 
     async def heartbeat(self, job_id: str, token: Revision, progress: object = "", *, link: str = "") -> Job:
-        """Renew the lease of a claim, by job and token, and report the progress as text, and a link to more of it.
+        """Renew the lease of a claim and report progress, from a process that has only the job's id and the token.
 
-        Raises FencingTokenStale or JobNotFound.
+        Args:
+            job_id: The id of the job.
+            token: The fencing token of the claim.
+            progress: The progress, which is stored as text of at most 1 KiB. By default the previous text stays.
+            link: Where to see more, such as the URL of the job's log. By default the previous link stays.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            JobNotFound: The queue has no job with this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._reporter.send(job_id, token, self._reporter.progress(job_id, token, progress, link))
 
     async def complete(self, job_id: str, token: Revision, result: object = "") -> Job:
-        """Report success for a claim, by job and token. Raises FencingTokenStale or JobNotFound.
+        """Report success, from a process that has only the job's id and the token of its claim.
 
-        Raises InvalidRequest when the result is too large: then the job has failed.
+        Args:
+            job_id: The id of the job.
+            token: The fencing token of the claim.
+            result: The result, which is stored as text: bytes are decoded, and other values become JSON.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            JobNotFound: The queue has no job with this id.
+            InvalidRequest: The result is too large. The job has then failed.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._reporter.send(job_id, token, self._reporter.success(job_id, token, result))
 
     async def fail(self, job_id: str, token: Revision, error: object, *, retry: bool = True) -> Job:
-        """Report a failure for a claim, by job and token. Raises FencingTokenStale or JobNotFound."""
+        """Report a failed attempt, from a process that has only the job's id and the token of its claim.
+
+        Args:
+            job_id: The id of the job.
+            token: The fencing token of the claim.
+            error: The cause, as a text or an exception.
+            retry: If False, the job fails now, even if attempts are left.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            JobNotFound: The queue has no job with this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return await self._reporter.send(job_id, token, self._reporter.failure(job_id, token, error, retry))
 
     async def nack(self, job_id: str, token: Revision, *, delay: float = 0.0) -> Job:
-        """Queue a claimed job again, by job and token, as `nack` of the claim does.
+        """Give a job back as `nack` of its claim does, from a process that has only the job's id and the token.
 
-        Raises FencingTokenStale or JobNotFound.
+        Args:
+            job_id: The id of the job.
+            token: The fencing token of the claim.
+            delay: The seconds until the job is queued again. By default it is queued at once, unless it was given back
+                more than three times in a row.
+
+        Returns:
+            The job after the report.
+
+        Raises:
+            FencingTokenStale: The claim is lost: the job was cancelled, has timed out, or was queued again.
+            JobNotFound: The queue has no job with this id.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         check_duration(delay, "delay")
         return await self._reporter.send(job_id, token, self._reporter.give_back(job_id, token, delay))

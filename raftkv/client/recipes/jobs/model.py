@@ -1,11 +1,11 @@
-"""A job's document, its states, and the order of the queue: pure functions for the recipe in jobs.py.
+"""A job's document, its state changes, and its names in the indexes: pure functions for the recipe in jobs.py.
 
-docs/recipes.md has the table of all state changes. The document is JSON, so that other programs can read it. Its times
-are wall-clock times of the clients that wrote them, for display only: no decision depends on them.
+The document is JSON, so that other programs can read it. Its times are the wall-clock times of the clients that wrote
+them. Leases, not these times, decide when a delay or a time limit is over.
 
-Clients of version 0.1 refuse a document with fields that they do not know. So the fields in LATER_FIELDS are stored,
-where a job uses them, as JSON in labels, which those clients keep as they are. A client that knows a label drops the
-fields in it that it does not know, so each later release needs a label of its own for its new fields.
+Clients of version 0.1 refuse a document with unknown fields, but preserve its labels. So the fields in LATER_FIELDS are
+stored as JSON inside reserved labels, if a job uses them. A client that knows such a label drops the unknown fields in
+it, so each later release needs a label of its own for its new fields.
 """
 
 import json
@@ -35,20 +35,24 @@ CANCELLED: Final = "cancelled"
 TIMED_OUT: Final = "timed_out"
 STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
 ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
+# The states from which a job can be retried.
 RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
 NO_WORKER: Final = "-"
-"""Stands in the history for changes that no client has asked for."""
+"""The `who` of a history entry for a change that no client has asked for."""
 NEEDS_MAX: Final = 1_000
 COUNTS_FAILURES: Final = "raftkv_0.3.2_or_later"
-"""A resource in the document of a job with `max_failures`. Older workers would not count its failure, and lack this."""
+"""A resource that is added to the document of a job with `max_failures`.
+
+Older workers would not count the job's failure. They lack this resource, so they do not claim the job.
+"""
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
-"""A job that was given back more often in a row waits before it is queued again."""
+"""A job that was given back more than this many times in a row waits before it is queued again."""
 RETURN_PAUSE_MAX_S: Final = 60.0
 
 DOCUMENT_BYTES_MAX: Final = DEFAULT_LIMITS.value_bytes_max
 RESERVED_BYTES: Final = 16 * KIB
-"""Left free when a job is submitted, for its history and its result."""
+"""The space that a new job's document must leave free for its history and its result."""
 ERROR_BYTES_MAX: Final = 8 * KIB
 TEXT_BYTES_MAX: Final = 1 * KIB
 NOTE_BYTES_MAX: Final = 200
@@ -60,8 +64,10 @@ MACHINES_MAX: Final = 20
 KEYS_PER_JOB_MAX: Final = 16
 REMARKS_MAX: Final = 20
 _NEVER_S: Final = 1e12
-"""The stored `every` of a job with `cron`. Clients of version 0.3 then refuse to release it, and cannot retry it
-because no lease lasts so long. Either would run the job itself."""
+"""The `every` that is stored for a job with `cron`, so that clients of version 0.3 do not run the job itself.
+
+They refuse to unblock a job with `every`, and cannot retry this one because no lease lasts so long.
+"""
 
 TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
@@ -72,7 +78,7 @@ ARGUMENTS: Final = (
     *("directory", "env"),
     *("cron", "zone", "missed"),
 )
-"""What a job is submitted with, but for its priority, which can change, and its labels."""
+"""The fields that `Job.is_same` compares. It compares the priority, which can change, and the labels separately."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
 """Labels with the trace of the submitter (W3C Trace Context). They differ when the same job is submitted again."""
 
@@ -93,6 +99,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
 
 _QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
 _DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
+# The allowed state changes. A retry, which leaves an ended state, is checked by `Job.retried` instead.
 _NEXT: Final[Mapping[str, frozenset[str]]] = {
     SUBMITTED: frozenset({QUEUED, FAILED, CANCELLED}),
     QUEUED: frozenset({RUNNING, CANCELLED}),
@@ -102,22 +109,62 @@ _NEXT: Final[Mapping[str, frozenset[str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job.
+    """A job as it was when it was read. The object does not follow later changes.
 
-    `workers`: how many must work on it at once. `revision`: that of its last change. `dead`: it failed in its last
-    attempt. `waits_for`: the jobs of `needs` that have not succeeded yet. `starts`: the time at which it will be
-    queued, about, in seconds since 1970; 0 if it waits for no time. `runs`: how many jobs were made of one with
-    `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
-    attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
-    was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
-    `tenant`, `priority_class`: as it was submitted. `owner` says whose job it is; `owners` are its present workers.
+    Durations are in seconds, and 0 means no limit or no wait. Points in time are in seconds since 1970. `raftkv.NewJob`
+    describes the options in more detail.
 
-    `logs`: where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
-    `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
-
-    Of a job with `cron`: `next_run` is its next time, and `scheduled` its last one. `skipped` says why that one had no
-    run. `gap` has the start and the end of the last span in which it has missed times. Of one of its runs, `scheduled`
-    is the time that the run stands for.
+    Attributes:
+        id: The id, which is unique in the queue.
+        payload: The payload as text. `json()` parses it.
+        state: "submitted" (on hold, recurring, or waiting for a time or for other jobs), "queued", "running",
+            "succeeded", "failed", "cancelled" or "timed_out".
+        priority: Jobs with a larger priority are claimed first.
+        attempt: The number of the current or last attempt, from 1. It is 0 before the first attempt.
+        attempts_max: The maximum number of attempts.
+        run_limit: The maximum duration of one attempt.
+        workers: How many workers must run the job together.
+        labels: The names and values by which the job can be found.
+        progress: The last progress that a worker has reported.
+        result: The result that a worker has reported, as text.
+        error: Why the last attempt or the job has failed.
+        dead: Whether the job has failed because its last allowed attempt failed.
+        owners: The names of the workers that run it now, at most 100. Not to be confused with `owner`.
+        history: The latest state changes, oldest first. Each has `state`, `who`, `when` and `attempt`, and may have
+            `note` and `user`.
+        order: The job's sequence number in the order of submission.
+        revision: The revision of the job's last change.
+        pause: The older name of `retry_delay`.
+        keep: How long the job is kept after it has succeeded or was cancelled.
+        needs: The ids of the jobs that must succeed first.
+        waits_for: The dependencies from `needs` and `follows` that the job still waits for.
+        starts: The approximate time at which the job will be queued, or 0 if it waits for no time.
+        every: The interval between the runs of a recurring job.
+        runs: How many runs were created from a recurring job.
+        link: Where to see more, such as the URL of a log, as a worker has reported it.
+        returns: How often the job was given back since its last attempt that counts.
+        unmet: The dependencies that the job still waited for when it ended.
+        follows: The ids of the jobs that must end first, with or without success.
+        retry_timed_out: Whether an attempt that exceeds `run_limit` is followed by another one.
+        progress_limit: How long an attempt may go without a report of progress.
+        keep_failed: How long the job is kept after it has failed or timed out.
+        priority_before: The priority with which the job was submitted if it was changed since, otherwise None.
+        resources: What its workers must have.
+        failed_on: The machines on which attempts have failed. Only recorded for a job with one worker.
+        max_failures: The number of failed jobs with the same labels at which the waiting ones are cancelled.
+        tenant: The tenant that was given at the submission. See `owner`.
+        priority_class: The priority class of the job in the pool of its worker.
+        directory: The directory in which `raftkv job work` runs the command.
+        env: The additional environment variables of that command.
+        logs: Where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
+            `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
+        cron: The cron expression of a recurring job.
+        zone: The time zone of `cron`.
+        missed: "once" or "skip": whether a run is created after times of `cron` were missed.
+        next_run: The next scheduled time of a job with `cron`.
+        scheduled: The last scheduled time of a job with `cron`. In one of its runs, the time that the run stands for.
+        skipped: Why no run was created for the last scheduled time.
+        gap: The start and the end of the last period in which scheduled times were missed.
     """
 
     id: str
@@ -169,7 +216,14 @@ class Job:
     gap: list[float] = field(default_factory=list)
 
     def json(self) -> Any:
-        """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
+        """Parse the payload as JSON.
+
+        Returns:
+            The value that was submitted, such as a dict.
+
+        Raises:
+            ValueError: The payload is not JSON.
+        """
         return json.loads(self.payload)
 
     @property
@@ -179,37 +233,39 @@ class Job:
 
     @property
     def has_ended(self) -> bool:
+        """Whether the job has succeeded, failed, timed out or been cancelled."""
         return self.state in ENDED
 
     @property
     def owner(self) -> str:
-        """Whom the job belongs to: its `tenant`, or else the user who has submitted it. Empty if it has neither."""
+        """Whom the job belongs to: its `tenant`, or else its `submitter`. Empty if it has neither."""
         return self.tenant or self.submitter
 
     @property
     def submitter(self) -> str:
-        """The user who has submitted it, or the recurring job that it was made of. Empty without users."""
+        """The user who submitted the job or, for a run, its recurring job. Empty without authentication."""
         return str(self.history[0].get("user", "")) if self.history and _is_submission(self.history[0]) else ""
 
     @property
     def is_recurring(self) -> bool:
-        """It does not run itself, but other jobs are made of it: it has `every` or `cron`."""
+        """Whether the job has `every` or `cron`. Such a job does not run itself; runs are created from it."""
         return bool(self.every or self.cron)
 
     @property
     def follows_cron(self) -> bool:
-        """It has `cron`, and was not cancelled."""
+        """Whether the job has `cron` and still creates runs, which it does until it is cancelled."""
         return bool(self.cron) and self.state == SUBMITTED
 
     @property
     def has_run(self) -> bool:
-        """Whether an attempt has begun at any time, also one that does not count."""
+        """Whether the history shows the start of any attempt, including one that was given back."""
         return RUNNING in [line.get("state") for line in self.history]
 
     @property
     def kept_s(self) -> float:
-        """How long the job is kept in its state, in seconds. 0: no limit."""
-        if self.cron:  # the limits are for its runs, and a cancelled one stays so that `retry` can begin it again
+        """The seconds for which the job is kept in its present state before it is removed. 0 means no limit."""
+        # The limits apply to its runs. A cancelled job with `cron` stays, so that `retry` can start it again.
+        if self.cron:
             return 0.0
         if self.state in (SUCCEEDED, CANCELLED):
             return self.keep
@@ -217,12 +273,12 @@ class Job:
 
     @property
     def is_on_hold(self) -> bool:
-        """It waits for `release`, not for a time or for other jobs."""
+        """Whether the job waits for `unblock`, and not for a time or for other jobs."""
         return self.state == SUBMITTED and not self.starts and not self.waits_for and not self.cron
 
     @property
     def index_workers(self) -> int:
-        """The number of workers as it is stored, with what they must have (resources.py)."""
+        """For internal use: the number of workers as it is stored, which also encodes the resources they need."""
         is_new = self.retry_timed_out or self.progress_limit > 0
         return self.workers + DEMAND * demand(self._stored_resources, needs_new_worker=is_new)
 
@@ -231,7 +287,7 @@ class Job:
         return {**self.resources, COUNTS_FAILURES: 1} if self.max_failures else self.resources
 
     def pack(self) -> bytes:
-        """The document. If it is too large to be stored, it has a shorter history and error, and no logs."""
+        """Encode the document. If it is too large to store, shorten its history and error, and drop its logs."""
         data = self._encode()
         if len(data) <= DOCUMENT_BYTES_MAX:
             return data
@@ -252,15 +308,15 @@ class Job:
                     later["resources"] = self._stored_resources
                 labels[label] = json.dumps(later, sort_keys=True)
         document["workers"] = self.index_workers
-        # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
+        # Python represents bytes that are not UTF-8 as lone surrogates. backslashreplace writes them as JSON escapes.
         return _as_json(document).encode("utf-8", "backslashreplace")
 
     def at_revision(self, revision: Revision) -> "Job":
-        """The job after it was written at this revision."""
+        """Return a copy of the job with the revision at which it was written."""
         return _replace(self, revision=revision)
 
     def is_same(self, other: "Job") -> bool:
-        """Whether both were submitted with the same arguments."""
+        """Whether both jobs were submitted with the same arguments."""
         return self._arguments() == other._arguments()
 
     def _arguments(self) -> Sequence[Any]:
@@ -269,15 +325,16 @@ class Job:
         return [priority, labels, *(getattr(self, name) for name in ARGUMENTS)]
 
     def moved(self, state: State, who: str, note: str = "", **changes: Any) -> "Job":
-        """The job in another state, with a new entry in its history.
+        """Return the job in another state, with a new entry in its history.
 
-        Raises JobState when that transition is not allowed.
+        Raises JobState if that state change is not allowed.
         """
         if state not in _NEXT.get(self.state, frozenset()):
             raise JobState(f"job {self.id!r} is {self.state} and cannot become {state}", details={"state": self.state})
         return self._noted(state, who, note, changes)
 
     def _noted(self, state: State, who: str, note: str, changes: Mapping[str, Any]) -> "Job":
+        """Like `moved`, but without checking that the state change is allowed."""
         line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
@@ -288,9 +345,9 @@ class Job:
         return _frozen(draft, changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
-        """The job with `user` in the entries of its history that `old` does not have.
+        """Return the job with `user` added to the history entries that `old` does not have yet.
 
-        The user is left out where no client has asked for the change, and if the job would become too large with it.
+        The user is left out of changes that no client has asked for, and if the job would become too large.
         """
         if not user:
             return self
@@ -312,13 +369,14 @@ class Job:
         return self._noted(self.state, who, "", {})
 
     def remarked(self, note: str) -> "Job":
-        """A recurring job with a note in its history, which is kept short because each check reads it."""
+        """Add a note to the history of a recurring job. That history is kept short, because every check reads it."""
         return replace(self, history=cut_history(self._noted(self.state, NO_WORKER, note, {}).history, REMARKS_MAX))
 
     def released(self, who: str) -> "Job":
-        """The job, queued whatever it waited for.
+        """The job after `unblock`: queued, whatever it waited for.
 
-        Raises JobState in any other state: only its workers may queue a running job.
+        Raises JobState if it is recurring or not in the state "submitted". `moved` alone would also queue a running
+        job, which only its workers may do.
         """
         if self.state != SUBMITTED:
             raise JobState(
@@ -331,7 +389,7 @@ class Job:
         return self.moved(QUEUED, who, starts=0.0, waits_for=[])
 
     def without_wait(self, who: str, note: str, **changes: Any) -> "Job":
-        """The job after one of the things that it waited for; queued if that was the last one."""
+        """Apply `changes`, which end one of the job's waits, and queue the job if it waits for nothing else."""
         changed = replace(self, **changes)
         return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
 
@@ -340,14 +398,14 @@ class Job:
         return self.moved(CANCELLED, who, note, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
 
     def without_need(self, needed: str, who: str) -> "Job":
-        """The job after one that it needs was removed, so that it could never start."""
+        """The job, failed because its dependency `needed` was removed without having succeeded."""
         note = f"job {needed}, which it needs, was removed and had not succeeded"
         return self.moved(FAILED, who, note, error=note, starts=0.0, waits_for=[], unmet=self.waits_for)
 
     def retried(self, who: str, waits_for: Sequence[str] = ()) -> "Job":
-        """The job after its end, with all its attempts again, and waiting for these others.
+        """The job after `retry`: it has all its attempts again, and waits for the jobs `waits_for`.
 
-        Raises JobState unless it ended without success.
+        Raises JobState unless the job has ended without success.
         """
         if self.state not in RETRIED:
             raise JobState(
@@ -376,14 +434,14 @@ class Job:
         return replace(self, priority=priority, priority_before=None if before == priority else before)
 
     def begun(self, owners: list[str], who: str) -> "Job":
-        """The job, running with these workers."""
+        """The job at the start of a new attempt by the workers `owners`."""
         owners = owners[:OWNERS_LISTED_MAX]
         return self.moved(RUNNING, who, attempt=self.attempt + 1, owners=owners, progress="", error="", link="")
 
     def given_back(self, who: str, delay: float = 0.0) -> "Job":
         """The job after an attempt that does not count, queued again at once or after `delay` seconds.
 
-        One that is given back again and again waits by itself, so that it does not hold up the jobs behind it.
+        A job that is given back repeatedly gets a growing delay, so that it does not hold up the jobs behind it.
         """
         returns = self.returns + 1
         if not delay and returns > RETURNS_AT_ONCE:
@@ -406,7 +464,7 @@ class Job:
         return self.moved(SUBMITTED, who, note, error=error, starts=time_in(pause), **changes)
 
     def _failed_on(self) -> list[str]:
-        """Of several workers, nobody knows which one was the cause."""
+        """Add the machine of this attempt to `failed_on`, unless several workers ran it and the cause is unknown."""
         if len(self.owners) != 1:
             return self.failed_on
         machine = machine_of(self.owners[0])
@@ -424,7 +482,7 @@ class Job:
         return self.given_up(who, f"reported no progress for {self.progress_limit:g} s")
 
     def failed(self, who: str, note: str) -> "Job":
-        """The job after a failure that another attempt would not mend."""
+        """The job after a failure that is not to be retried."""
         return self.moved(FAILED, who, note, error=shortened(note, ERROR_BYTES_MAX), owners=[])
 
     def succeeded(self, who: str, result: str) -> "Job":
@@ -432,9 +490,9 @@ class Job:
         return self.moved(SUCCEEDED, who, owners=[]).partly_completed(result)
 
     def partly_completed(self, result: str) -> "Job":
-        """The job after one of its workers has completed it. An empty `result` leaves that of an earlier one.
+        """The job after one of its workers has completed it. An empty `result` keeps an earlier worker's result.
 
-        Raises InvalidRequest when the result is too large to be stored.
+        Raises InvalidRequest if the result is too large to be stored.
         """
         if not result:
             return self
@@ -450,7 +508,7 @@ class Job:
 _DEFAULTS: Final[Mapping[str, Any]] = {
     each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
 }
-# Each change of a job encodes it, so all that is the same for every job is prepared here.
+# Every change of a job encodes its document, so whatever is the same for all jobs is computed once, here.
 _FIRST_FIELDS: Final = sorted(_DEFAULTS.keys() - {"revision"}.union(*LATER_FIELDS.values()))
 _first_values: Final = attrgetter(*_FIRST_FIELDS)
 _LATER_VALUES: Final = {
@@ -458,8 +516,8 @@ _LATER_VALUES: Final = {
 }
 _as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True, check_circular=False).encode
 _all_values: Final = attrgetter(*_DEFAULTS)
-# A frozen class sets each field by a call, and a worker makes five objects for each job. So they begin as objects of
-# this class, which has the same slots and is not frozen.
+# A frozen dataclass needs a function call to set each field, and a worker creates five Job objects per job. For speed,
+# they are built as instances of this mutable class with the same slots, and `_frozen` then changes their class.
 _Draft: Final[Any] = make_dataclass(
     "Job",
     [(each.name, each.type, copy(each)) for each in fields(Job)],
@@ -470,6 +528,7 @@ _Draft: Final[Any] = make_dataclass(
 
 
 def _frozen(draft: Any, changes: Mapping[str, Any]) -> Job:
+    """Apply the changes to a `_Draft`, and turn it into a Job in place."""
     for name, value in changes.items():
         setattr(draft, name, value)
     draft.__class__ = Job
@@ -478,24 +537,27 @@ def _frozen(draft: Any, changes: Mapping[str, Any]) -> Job:
 
 
 def _replace(job: Job, **changes: Any) -> Job:
-    """As `dataclasses.replace`, without its loop over all fields."""
+    """A faster `dataclasses.replace`, without its loop over all fields."""
     return _frozen(_Draft(*_all_values(job)), changes)
 
 
 def _is_submission(line: Mapping[str, Any]) -> bool:
-    """Whether a history begins with this entry. Clients up to version 0.3.1 cut it off, and leave that of a worker."""
+    """Whether this history entry records the job's submission.
+
+    The first entry need not be the submission: clients up to version 0.3.1 cut it off a long history.
+    """
     return line.get("state") == SUBMITTED and not line.get("attempt") and "note" not in line
 
 
 def cut_history(history: list[dict[str, Any]], entries_max: int) -> list[dict[str, Any]]:
-    """The last entries of a history. The first one stays if it names the user that the job belongs to."""
+    """Keep the last entries of a history, and also the first entry if it names the user who submitted the job."""
     if len(history) > entries_max and "user" in history[0] and _is_submission(history[0]):
         return [history[0], *history[-max(entries_max - 1, 1) :]]
     return history[-entries_max:]
 
 
 def backdate(job: Job, ended_at: float) -> None:
-    """Give the entry that a change has just added to the history the time at which the work has ended."""
+    """Set the time of the newest history entry, in place, to the time at which the work ended."""
     job.history[-1]["when"] = round(ended_at, 3)
 
 
@@ -505,33 +567,30 @@ def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: 
 
 
 def size_bytes_max(job: Job) -> int:
-    """A bound for the size of the document and its index entries that is quicker than `pack`."""
+    """An upper bound for the size of the document and its index entries, which is faster to compute than `pack`."""
     texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]
     texts += job.tenant, job.priority_class
     names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
     letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
     if job.directory or job.env or job.logs:
         letters += len(job.directory) + len(str(job.env)) + len(str(job.logs))
-    # JSON takes up to six bytes for a letter, and a label that holds JSON is escaped twice.
+    # JSON takes up to six bytes for a character, and the JSON inside a label is escaped twice.
     return 7 * letters + 16 * (len(texts) + len(names)) + KIB * (len(job.history) + 2)
 
 
 def time_in(seconds: float) -> float:
-    """The time in so many seconds, as `starts` has it."""
+    """The wall-clock time `seconds` from now, rounded as `Job.starts` is."""
     return round(time() + seconds, 3)
 
 
 def machine_of(worker: str) -> str:
-    """The machine of a worker by its name, which is HOST:PID by default.
-
-    A name without a number is that of a machine.
-    """
+    """The machine of a worker: its name, which is HOST:PID by default, without the `:NUMBER` at the end if any."""
     host, colon, number = worker.rpartition(":")
     return host if colon and number.isdigit() else worker
 
 
 def shortened(text: str, bytes_max: int) -> str:
-    """The text without control characters but line ends and tabs, and of at most so many bytes."""
+    """Escape control characters other than newlines and tabs, and cut the text to `bytes_max` bytes of UTF-8."""
     data = "".join(map(_printable, text[:bytes_max])).encode()
     if len(data) <= bytes_max and len(text) <= bytes_max:
         return data.decode()
@@ -546,6 +605,7 @@ def _printable(letter: str) -> str:
 
 
 def unpack_job(kv: KeyValue) -> Job:
+    """Decode a job's document. See `find_job` for the errors if the value is something else."""
     document = json.loads(kv.value)
     later: dict[str, Any] = {}
     for label, names in LATER_FIELDS.items():
@@ -562,13 +622,14 @@ def unpack_job(kv: KeyValue) -> Job:
         if type(document[name]) is not str:
             document[name] = as_text(document[name])
     document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)
-    if document["state"] != SUBMITTED:  # a client of version 0.1 has released it
+    # A client of version 0.1 can have queued the job without clearing these fields, which it does not know.
+    if document["state"] != SUBMITTED:
         later.update(starts=0.0, waits_for=[])
     return _frozen(_Draft(**document, **later, revision=kv.mod_revision), {})
 
 
 def find_job(kv: KeyValue) -> Job | None:
-    """The job in a document, or None if the key holds something else."""
+    """Decode a job's document, or return None if the key holds something else."""
     try:
         return unpack_job(kv)
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
@@ -576,12 +637,12 @@ def find_job(kv: KeyValue) -> Job | None:
 
 
 def as_labels(labels: Mapping[str, object] | None) -> dict[str, str]:
-    """Labels with values such as numbers as text, as the command line compares them."""
+    """Convert the names and values of labels to text, so that a number equals the text from the command line."""
     return {as_text(name): as_text(value) for name, value in (labels or {}).items()}
 
 
 def check_id(job_id: str) -> None:
-    """Raises InvalidRequest."""
+    """Raise InvalidRequest unless the id is non-empty UTF-8 text without a slash."""
     if not isinstance(job_id, str):
         raise InvalidRequest(f"the id of a job must be text, not {job_id!r}")
     if not job_id or "/" in job_id:
@@ -593,7 +654,7 @@ def check_id(job_id: str) -> None:
 
 
 def as_id(name: bytes) -> str:
-    """The id of a job that a part of a key stands for; "" if no job can have it."""
+    """Decode the part of a key that holds a job's id. Returns "" if it is not a valid id."""
     try:
         return "" if b"/" in name else name.decode()
     except UnicodeDecodeError:
@@ -601,49 +662,50 @@ def as_id(name: bytes) -> str:
 
 
 def run_id(job: Job) -> str:
-    """The id of the last job that was made of a recurring one."""
+    """The id of the latest run of a recurring job."""
     return f"{job.id}.{job.runs}"
 
 
 def run_of(job: Job, who: str) -> Job:
-    """The next job that is made of a recurring one. It has all fields of that one, but for those of the recurrence."""
+    """Build the next run of a recurring job. It inherits all fields except those of the schedule."""
     if job.cron:
         job = replace(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
     made = replace(
         job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
     made = made.submitted(who)
-    if job.submitter:  # the run belongs to the same user, although the leader makes it
+    if job.submitter:  # the run belongs to the same user, although the leader creates it
         made.history[0]["user"] = job.submitter
     return made.without_wait(who, "")
 
 
 def pack_needs(workers: int, run_limit: float) -> bytes:
-    """The value of a job's key in the index of running jobs: how many workers it still needs, and whether it has a run
-    limit.
+    """Encode a job's entry in the index of running jobs.
+
+    It has the number of workers that have not completed the job yet, and whether the job has a run limit.
     """
     return b"%d %d" % (workers, bool(run_limit))
 
 
 def unpack_needs(kv: KeyValue) -> tuple[int, bool]:
-    """Nothing is needed for a key that holds something else."""
+    """The reverse of `pack_needs`. A value that is something else counts as 0 workers."""
     workers, _, limited = kv.value.partition(b" ")
     return int(workers) if workers.isdigit() else 0, limited == b"1"
 
 
 def queue_name(job: Job) -> bytes:
-    """Its name in the index of queued jobs, which sorts by priority, then by submission."""
+    """The job's name in the index of queued jobs, which sorts by priority, then by the order of submission."""
     return b"%010d/%020d/%s" % (PRIORITY_MAX - job.priority, job.order, job.id.encode())
 
 
 def queue_name_behind(name: bytes, jobs: int) -> bytes:
-    """A place in that index: so many submitted jobs behind another one of the same priority."""
+    """The position in the index of queued jobs that lies `jobs` submissions behind `name`, at the same priority."""
     priority, order, _ = name.split(b"/", 2)
     return b"%s/%020d" % (priority, int(order) + jobs)
 
 
 def is_queue_name(name: bytes) -> bool:
-    """Whether it is one of that index. A semaphore of the same name has keys of the same prefix."""
+    """Whether a name belongs to the index of queued jobs. A semaphore of the same name shares its key prefix."""
     return _QUEUE_NAME.match(name) is not None
 
 
@@ -652,24 +714,25 @@ def id_of_queue_name(name: bytes) -> str:
 
 
 def workers_of(entry: KeyValue) -> int:
-    """How many workers a queued job needs, by its entry in the index. 1 also for a job that a client of version 0.1 has
-    submitted for several.
+    """How many workers a queued job needs, according to its index entry.
+
+    Clients of version 0.1 leave the entry empty, so their jobs count as 1 even if they need several workers.
     """
     return int(entry.value or 1) % DEMAND
 
 
 def demand_of(entry: KeyValue) -> int:
-    """The `demand` of a queued job, by its entry in the index."""
+    """The number that stands for the resources of a queued job (see `demand`), according to its index entry."""
     return int(entry.value or 1) // DEMAND
 
 
 def delay_name(job: Job) -> bytes:
-    """Its name in the index of jobs that wait for a time, which sorts by about that time."""
+    """The job's name in the index of delayed jobs, which sorts by the approximate end of the delay."""
     return b"%015d/%s" % (round(job.starts * 1000), job.id.encode())
 
 
 def id_of_delay_name(name: bytes) -> str:
-    """The id of the job that a name in that index stands for; "" if it is not such a name."""
+    """The job id in a name from the index of delayed jobs, or "" if it is not such a name."""
     return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
 
 

@@ -1,4 +1,4 @@
-"""What a job is submitted with, and which of that is allowed."""
+"""The options with which a job is submitted, and their validation."""
 
 import json
 import os
@@ -19,45 +19,68 @@ from raftkv.errors import InvalidRequest
 
 Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | float
 CRON_NEEDS_MAX: Final = 32
-"""A run and all its entries are written in one transaction."""
+"""The most dependencies of a job with `cron`. A run and all its index entries must fit into one transaction."""
 
 RUNS_COMMANDS: Final = {"raftkv.runs": "commands"}
-"""The resource of the workers that use the directory and the variables of a job."""
+"""The resource that marks the workers which honor the `directory` and the `env` of a job."""
 
 
 @dataclass(frozen=True, init=False)
 class NewJob:
-    """A job to submit. All times are in seconds, and 0 is none.
+    """A job with its options, to be passed to `submit_all`. Each argument is also a read-only attribute.
 
-    `payload`: text, or a JSON value, of which the attribute has the JSON text. Raises InvalidRequest for any other.
-    `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger
-    one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
-    find it by.
+    All durations are in seconds, and 0 means no limit or no wait. Most options are checked only when the job is
+    submitted.
 
-    Whose it is. `tenant`: its owner, for lists, for the usage, and for the quotas of a pool. With users it must be the
-    user, which is the default, or one of its roles. `priority_class`: its class in the pool of its worker.
+    Args:
+        payload: Text, or a JSON value such as a dict. A JSON value is stored as its JSON text, and the worker reads it
+            with `claim.job.json()`.
+        job_id: The id of the job, without "/". Submitting the same job with the same id again returns the existing job.
+            By default an id is generated.
+        priority: Jobs with a larger priority are claimed first.
+        attempts: The maximum number of attempts.
+        run_limit: The maximum duration of one attempt, in seconds.
+        workers: How many workers run the job together. It starts when all of them have claimed it.
+        labels: Names and values by which jobs can be listed, changed and waited for.
+        hold: If True, the job waits until `unblock` is called for it. It cannot also wait for a time or for other jobs.
+        delay: The seconds that the job waits before it is queued. By default it does not wait.
+        every: Makes the job recurring: it does not run itself, but a new job (a run) is created from it at this
+            interval in seconds. A run is skipped while the previous one has not ended.
+        cron: Like `every`, but runs are created at the times of an expression such as "0 6 * * mon-fri". This needs the
+            package's extra `cron`.
+        zone: The time zone of `cron`. The default is "UTC".
+        missed: What happens after times of `cron` were missed, as in an outage: "once" (the default) creates one run,
+            and "skip" creates none.
+        needs: The ids of the jobs that must succeed before this job is queued. For a job with `cron`, they are other
+            jobs with `cron`, and each of its runs needs their latest runs.
+        follows: The ids of the jobs that must end, with or without success, before this job is queued.
+        needs_labels: Like `needs`, for all jobs that have these labels when this job is submitted.
+        follows_labels: Like `follows`, for all jobs that have these labels when this job is submitted.
+        max_failures: When this many jobs with this option and the same `labels` have failed or timed out, the ones that
+            still wait are cancelled. 0 means no limit.
+        retry_delay: The seconds between a failed attempt and the next one. The time doubles with each attempt, up to an
+            hour or `retry_delay`, whichever is longer. By default the job is queued again at once.
+        keep: The job is removed this many seconds after it has succeeded or was cancelled. By default it stays.
+        keep_failed: The job is removed this many seconds after it has failed or timed out. By default it stays.
+        retry_timed_out: If True, an attempt that exceeds `run_limit` is followed by another one, if any is left. By
+            default the job ends as "timed_out".
+        progress_limit: An attempt fails when its worker reports no progress for this many seconds.
+        resources: What the worker must have, such as `{"gpu": "a100", "mem_gb": 40}`. A text must be equal, and a
+            number is a minimum.
+        tenant: The owner of the job, for lists, usage reports and the quotas of a pool. With authentication it must be
+            the user, which is the default, or one of the user's roles.
+        priority_class: The priority class of the job in the pool of its worker.
+        directory: The directory in which `raftkv job work` runs the payload, which is a shell line or a list of words.
+            Other workers would ignore `directory` and `env`, so a job with either of them also asks for the resource
+            `raftkv.runs`, which `raftkv job work` has.
+        env: Additional environment variables for that command. Everyone who can read the job sees them.
+        after: The older name of `delay`.
+        pause: The older name of `retry_delay`.
+        _original: Set by `dataclasses.replace`. Programs do not pass it.
 
-    When it starts. `hold`: it waits for `release`. `after`: it waits for so long. `needs`: it waits until the jobs with
-    these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
-    itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker
-    must have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
-
-    `cron`: as `every`, but at the times of an expression such as "0 6 * * mon-fri", in the time `zone` (default "UTC").
-    It needs the extra `cron`. `missed`: after times that were missed, as in an outage, one run is made ("once", the
-    default) or none ("skip"). Its `needs` are other jobs with `cron`: each of its runs needs their latest runs.
-
-    Sweeps. `needs_labels`, `follows_labels`: as `needs` and `follows`, for all jobs that have these labels when this
-    one is submitted. `max_failures`: when so many jobs with this option and the same labels have failed or timed out,
-    those that wait are cancelled.
-
-    When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
-    longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
-    `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after
-    it has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
-
-    For `raftkv job work`, whose payload is a line for the shell or a list of words. `directory`: where the command
-    runs. `env`: its further variables, which all who can read the job see. Other workers would ignore these two, so a
-    job with one of them also asks for the resource `raftkv.runs`, which that worker has.
+    Raises:
+        InvalidRequest: The payload is neither text nor a JSON value, `delay` or `retry_delay` is negative, or an option
+            has different values under its two names.
     """
 
     payload: str
@@ -153,7 +176,7 @@ class NewJob:
         return self.pause
 
     def made(self, job_id: str) -> Job:
-        """The job with this id, which nobody has submitted yet. Raises InvalidRequest."""
+        """Validate the options, and build the job with this id. Nothing is written. Raises InvalidRequest."""
         job_model.check_id(job_id)
         self._check()
         starts_in = self.delay or self.every
@@ -194,6 +217,7 @@ class NewJob:
         return _checked_size(job)
 
     def _with_cron(self, job: Job) -> Job:
+        """Validate the schedule, and add it to the job together with the time of the first run."""
         if self.delay or self.every or self.follows:
             raise InvalidRequest("cron cannot be combined with delay (or after), every or follows")
         if len(job.needs) > CRON_NEEDS_MAX:
@@ -224,6 +248,7 @@ class NewJob:
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
 
     def _check_sweep(self) -> None:
+        """Validate the options that select jobs by their labels, and `max_failures`."""
         for what in ("needs", "follows"):
             labels = getattr(self, f"{what}_labels")
             if labels is not None and not (isinstance(labels, Mapping) and labels):
@@ -248,7 +273,7 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 
 
 def plain_job(job_id: str, payload: Payload) -> Job:
-    """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
+    """A faster `NewJob(payload).made(job_id)` for a job without options. The id must be valid."""
     return _checked_size(Job(job_id, _payload_text(payload)))
 
 
@@ -266,7 +291,7 @@ def _under_new_name(name: str, seconds: float, old_name: str, old_seconds: float
 
 
 def _checked_name(name: object, what: str) -> str:
-    """Raises InvalidRequest."""
+    """Validate a tenant or a priority class. `what` names the option in the InvalidRequest that is raised."""
     if not isinstance(name, str) or not name.isprintable() or len(name.encode()) > job_model.NAME_BYTES_MAX:
         raise InvalidRequest(f"{what} must be printable text of at most {job_model.NAME_BYTES_MAX} bytes, not {name!r}")
     if name == "*":
@@ -297,6 +322,7 @@ def _checked_variables(env: object) -> dict[str, str]:
 
 
 def _checked_size(job: Job) -> Job:
+    """Raise InvalidRequest if the document would leave no room for the job's history and result."""
     limit = job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
     if job_model.size_bytes_max(job) > limit and (size := len(job.pack())) > limit:
         raise InvalidRequest(
@@ -307,16 +333,16 @@ def _checked_size(job: Job) -> Job:
 
 
 def text_without_options(given: NewJob | Payload) -> str | None:
-    """The payload as text; None if the job has an option or an id. Raises InvalidRequest."""
+    """Return the payload as text, or None if the job has an option or an id. Raises InvalidRequest."""
     if not isinstance(given, NewJob):
         return _payload_text(given)
     options = _options_of(given)
-    # A value of another type can equal the default and still be refused.
+    # The types are compared too, because a value of an invalid type can still equal the default.
     return given.payload if tuple(map(type, options)) == _DEFAULT_TYPES and options == _DEFAULT_OPTIONS else None
 
 
 def _payload_text(payload: object) -> str:
-    """Documents have only text as their payload, so that workers of all versions can read it. Raises InvalidRequest."""
+    """Convert a payload to text, which workers of all versions can read. Raises InvalidRequest."""
     if isinstance(payload, str):
         return payload
     if payload is None:

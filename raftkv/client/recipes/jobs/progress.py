@@ -1,8 +1,8 @@
-"""The summary of many jobs, and the wait for the end of all of them.
+"""Counts jobs by state, and waits until all jobs with some labels have ended.
 
-The wait reads the jobs once and then follows their changes, so it knows how a job has ended after the job was removed.
-It also remembers which jobs of the queue wait and which have ended without success. That shows without a further read
-when the remaining jobs can never start.
+The wait reads the jobs once and then follows their changes, so it knows how a job has ended even after its removal. It
+also tracks which jobs of the queue wait for others and which have ended without success. From that it can tell, without
+reading them again, when the remaining jobs are blocked and can never start.
 """
 
 import re
@@ -31,16 +31,25 @@ from raftkv.common.units import Revision
 from raftkv.errors import Compacted, JobNotFound, RaftKVError
 
 UNKNOWN: Final = "unknown"
-# Only the number of workers follows the state in a document.
+# Matches the end of a document whose job neither waits for others nor has ended without success, and so blocks no job.
+# The keys of a document are sorted, so only `workers` follows `state`.
 _HARMLESS: Final = re.compile(rb'"state": "(?:queued|running|succeeded)", "workers": \d+}\Z')
 
 
 @dataclass(frozen=True)
 class JobSummary:
-    """How many jobs are in each state. Recurring jobs are left out, but not the jobs that were made of them.
+    """How many jobs are in each state. Recurring jobs are not counted, but their runs are.
 
-    `blocked`: they are submitted, but cannot start, because a job that they need has ended without success. They are
-    not in `submitted`. `unknown`: they were removed while `wait_all` could not see how they had ended.
+    Attributes:
+        submitted: Jobs that are on hold, or wait for a time or for other jobs. Blocked jobs are not included.
+        queued: Jobs that wait for a worker.
+        running: Jobs that are running.
+        succeeded: Jobs that have succeeded.
+        failed: Jobs that have failed.
+        timed_out: Jobs that have ended because they exceeded their run limit.
+        cancelled: Jobs that were cancelled.
+        blocked: Jobs that cannot start, because a job that they need has ended without success.
+        unknown: Jobs that were removed before `wait_all` could see how they had ended, as during an outage.
     """
 
     submitted: int = 0
@@ -60,7 +69,7 @@ class JobSummary:
 
     @property
     def ended(self) -> int:
-        """How many have ended, with or without success."""
+        """The number of jobs that have ended, with or without success."""
         return self.succeeded + self.failed + self.timed_out + self.cancelled + self.unknown
 
     @property
@@ -70,7 +79,7 @@ class JobSummary:
 
 
 class _Waiting(NamedTuple):
-    """What a job waits for. Its document is not kept, because it can be large."""
+    """The dependencies of a waiting job. The job's document is not kept, because it can be large."""
 
     awaited: frozenset[str]
     needs: frozenset[str]
@@ -78,25 +87,26 @@ class _Waiting(NamedTuple):
 
 
 class Progress:
-    """The states of the chosen jobs of a queue."""
+    """Tracks the states of the jobs that `is_chosen` selects in a queue."""
 
     def __init__(self, table: JobTable, is_chosen: Callable[[Job], bool], hint: bytes = b"") -> None:
-        """`hint`: bytes that the document of each chosen job has, so that most others need not be decoded."""
+        """`hint` occurs in the document of every chosen job, so that most other documents need not be decoded."""
         self._table = table
         self._documents = table.prefix + b"j/"
         self._is_chosen = is_chosen
         self._hint = hint
         self._chosen: dict[str, str] = {}
-        """The state, by id."""
+        """The state of each chosen job, by id."""
         self._counts: Counter[str] = Counter()
         self._waiting: dict[str, _Waiting] = {}
         self._unsuccessful: dict[str, str] = {}
-        """The state, by id. This and `_waiting` are of all jobs of the queue."""
+        """The state of each job that has ended without success, by id. Like `_waiting`, it covers the whole queue."""
+        # A cache of the job ids that each wait for labels stands for.
         self._awaited: dict[LabelWait, frozenset[str]] = {}
         self.causes: dict[str, tuple[str, str]] = {}
-        """The id and the state of the job because of which a job cannot start, by the id of the latter."""
+        """For each blocked job, the id and the state of the dependency whose failure blocks it."""
         self._may_start: dict[str, None] = {}
-        """The chosen jobs that are submitted, and not in `causes`."""
+        """An ordered set of the chosen jobs that are submitted and not known to be blocked."""
         self._has_changed = True
         """Whether a job may have become blocked since the last check."""
 
@@ -120,7 +130,7 @@ class Progress:
         return sum([await self._is_blocked(job_id, free) for job_id in submitted])
 
     async def wait(self, on_change: Callable[[], None]) -> None:
-        """Wait through any outage until each chosen job has ended or is blocked."""
+        """Wait, through any outage, until every chosen job has ended or is blocked."""
         kv, deadline = self._table.kv, Deadline(None)
         seen: Revision = 0
         while True:
@@ -143,7 +153,7 @@ class Progress:
                 await wait_out(kv, deadline, "the end of jobs", error)
 
     def _note(self, document: KeyValue) -> str:
-        """Take in a document, which is empty if it was deleted. Returns the id."""
+        """Update the state from a job's document, which is empty if the job was removed. Returns the job's id."""
         job_id = as_id(document.key[len(self._documents) :])
         if self._hint not in document.value and job_id not in self._chosen and _HARMLESS.search(document.value[-80:]):
             self._forget(job_id)
@@ -163,7 +173,7 @@ class Progress:
         if self._is_chosen(job):
             self._set_state(job_id, job.state)
         else:
-            self._note_end(job_id)  # another job may have got its id
+            self._note_end(job_id)  # a chosen job may have been removed, and its id reused by this one
         return job_id
 
     def _note_removal(self, job_id: str) -> None:
@@ -171,6 +181,7 @@ class Progress:
         self._note_end(job_id)
 
     def _note_end(self, job_id: str) -> None:
+        """Handle a job that is gone. If it was chosen and its end was not seen, count it as unknown."""
         if job_id in self._chosen and self._chosen[job_id] not in ENDED:
             self._set_state(job_id, UNKNOWN)
 
@@ -186,9 +197,11 @@ class Progress:
             self._may_start.pop(job_id, None)
 
     def _forget(self, job_id: str) -> None:
+        """Drop what is known about a job's dependencies and its failure, because the job has changed."""
         self._waiting.pop(job_id, None)
         was_unsuccessful = self._unsuccessful.pop(job_id, None) is not None
-        if self.causes and (was_unsuccessful or job_id in self.causes):  # as after a retry
+        # Jobs may no longer be blocked, as after a retry.
+        if self.causes and (was_unsuccessful or job_id in self.causes):
             self._forget_causes()
 
     def _forget_causes(self) -> None:
@@ -197,6 +210,7 @@ class Progress:
         self._has_changed = True
 
     async def _is_over(self) -> bool:
+        """Whether every chosen job has ended or is blocked."""
         if self._counts[QUEUED] or self._counts[RUNNING]:
             return False
         if not self._counts[SUBMITTED]:
@@ -204,7 +218,8 @@ class Progress:
         if not (self._has_changed and self._unsuccessful):
             return False
         is_over = await self._are_all_blocked()
-        if is_over and self._awaited:  # a job may not be awaited any more
+        # The cached ids of the waits for labels may be outdated, so confirm the result with fresh ones.
+        if is_over and self._awaited:
             self._awaited.clear()
             self._forget_causes()
             is_over = await self._are_all_blocked()
@@ -212,7 +227,7 @@ class Progress:
         return is_over
 
     async def _are_all_blocked(self) -> bool:
-        """It stops at the first job that can start, and does not look at a blocked one twice."""
+        """Stops at the first job that can still start. A job that is found blocked is not checked again."""
         while self._may_start:
             job_id = next(iter(self._may_start))
             if not await self._is_blocked(job_id, set()):
@@ -221,9 +236,10 @@ class Progress:
         return True
 
     async def _is_blocked(self, job_id: str, free: set[str]) -> bool:
-        """Whether the job needs one that has ended without success, or waits for one that is blocked.
+        """Whether the job needs a job that has ended without success, or waits for a job that is blocked.
 
-        `free`: the jobs that are known not to be. A chain can be too long for recursion.
+        `free` collects the jobs that are known not to be blocked. The depth-first search uses a stack, because a chain
+        of dependencies can be too long for recursion.
         """
         stack, opened = [job_id], set()
         while stack:
@@ -235,6 +251,7 @@ class Progress:
             if failed := self._unsuccessful.keys() & needs:
                 self.causes[each] = min(failed), self._unsuccessful[min(failed)]
             elif each not in opened:
+                # First visit: check the dependencies, then return to this job.
                 opened.add(each)
                 stack += (self._waiting.keys() & awaited) - opened
             elif blocked := self.causes.keys() & awaited:
@@ -244,7 +261,7 @@ class Progress:
         return job_id in self.causes
 
     async def _dependencies(self, waiting: _Waiting) -> tuple[frozenset[str], frozenset[str]]:
-        """The ids of all jobs that a job waits for, and of those that have to succeed."""
+        """Return the ids of all jobs that a job waits for, and the ids of those among them that have to succeed."""
         awaited, needs = waiting.awaited, waiting.needs
         for wait in waiting.by_label:
             if wait not in self._awaited:
@@ -256,14 +273,15 @@ class Progress:
 
 
 def _progress_of(table: JobTable, labels: Mapping[str, str], owner: str | None = None) -> Progress:
-    # The documents of all versions have a word of ASCII as it is.
+    # Every version writes a plain ASCII word into the document unescaped, so such a word can be searched for in the
+    # bytes.
     words = [word for pair in labels.items() for word in pair if re.fullmatch(r"[\w.-]+", word, re.ASCII)]
     hint = max(words, key=len, default="").encode()
     return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels, owner), hint)
 
 
 async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | None) -> JobSummary:
-    """See `summary` of the queue."""
+    """Implements `AsyncJobs.summary`."""
     progress = _progress_of(table, labels, owner)
     while True:
         try:
@@ -277,7 +295,7 @@ async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | Non
 async def wait_for_all(
     table: JobTable, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None
 ) -> JobSummary:
-    """See `wait_all` of the queue."""
+    """Implements `AsyncJobs.wait_all`."""
     progress, last = _progress_of(table, labels), JobSummary()
 
     def report(blocked: int = 0) -> None:
@@ -287,6 +305,7 @@ async def wait_for_all(
             on_progress(summary)
 
     await progress.wait(report)
+    # When the wait is over, every job that is still submitted is blocked.
     blocked = progress.summary().submitted
     if not progress.summary().total:
         raise no_job_has(labels)

@@ -1,4 +1,4 @@
-"""Why a job does not run, as a sentence: for `raftkv job show` and the console."""
+"""Explains in sentences why a job is not running, for `jobs.explain`, `raftkv job show` and the console."""
 
 from typing import Final, NamedTuple, Sequence
 
@@ -18,23 +18,23 @@ from raftkv.client.sansio.txn import Range
 NEEDED_READ: Final = 50
 NAMES_LISTED: Final = 10
 RUNNING_READ: Final = 1_000
-"""With more running jobs, all claims count as work, although some may be of workers that wait for others."""
+"""If more jobs are running, every claim counts as a busy worker, even one that still waits for other workers."""
 
 
 class Workers(NamedTuple):
-    """The workers of a queue, that have what one of its waiting jobs needs."""
+    """Counts of the workers of a queue that have the resources for one queued job."""
 
     total: int
     busy: int
-    """They work on other jobs."""
+    """Workers that are running other jobs."""
     joined: int
-    """They have claimed this job, and wait for others."""
+    """Workers that have claimed this job, and wait for its remaining workers."""
     elsewhere: int
-    """They have claimed other jobs, and wait there."""
+    """Workers that have claimed other jobs for several workers, and wait for those to start."""
 
 
 async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
-    """Why a job does not run; "" if it runs or has succeeded. `prefix`: that of its queue's keys."""
+    """Explain why a job is not running, or return "" if it runs or has succeeded. `prefix` is that of its queue."""
     table = JobTable(kv, prefix)
     if job.state == QUEUED:
         if await kv.get_kv(table.paused_key) is not None:
@@ -52,10 +52,12 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         drained = sorted({worker.machine for worker in able} & drains.keys())
         able = [worker for worker in able if worker.machine not in drained]
         aside = sorted({worker.machine for worker in able if worker.is_set_aside})
-        # A machine that is set aside still does a job for which the others are too few.
+        # The job is left to the other machines only if they have enough workers. Otherwise a machine that is set aside
+        # still runs it.
         is_left = bool(aside) and sum(not worker.is_set_aside for worker in able) >= job.workers
         workers = await _workers_for(table, job, census)
-        if not is_left:  # such workers poll, so the census has only those with a job
+        # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
+        if not is_left:
             workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
         is_one_left_out = is_left and any(worker.is_set_aside and not worker.jobs for worker in able)
         (before,) = await read(kv, Range(prefix + b"q/", prefix + b"q/" + queue_name(job), count_only=True))
@@ -80,13 +82,14 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
 
 
 def _shown_resource(resource: tuple[str, object]) -> str:
+    """Format a resource, and point out a text that looks like a number, because it matches no number."""
     name, value = resource
     is_mistakable = isinstance(value, str) and value.replace(".", "", 1).isdigit()
     return f"{name}={value!r} (a text, not a number)" if is_mistakable else f"{name}={value}"
 
 
 async def _still_at_work(table: JobTable, job: Job) -> list[str]:
-    """The names of the workers that have lost their claims of a job, and have not ended their work."""
+    """The names of the workers that have lost their claims on a job, but have not stopped working on it yet."""
     at_work = await table.at_work(job.id)
     tokens = {claim.create_revision for claim in await table.claims(job.id)}
     return sorted({entry.value.decode(errors="replace") for entry in at_work if entry.create_revision not in tokens})
@@ -101,7 +104,10 @@ async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:
 
 
 def _why_queued(job: Job, before: int, workers: Workers, available: str = "") -> str:
-    """`available`: the word for these workers if there are further ones, which are set aside or drained."""
+    """Explain the wait of a queued job that has `before` jobs ahead of it.
+
+    `available` is put before the word "worker" if there are further workers, which are set aside or drained.
+    """
     which = " with its resources" if job.resources else ""
     place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
     if not workers.total and job.resources:
@@ -155,7 +161,7 @@ def _why_ended(job: Job) -> str:
 
 
 def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
-    """`needed`: the first of the jobs that it waits for, or None for one that was removed."""
+    """Explain a wait for dependencies. `needed` has the first jobs of `waits_for`, with None for a removed one."""
     ends: dict[str, list[str]] = {"succeeded": [], "ended": []}
     for name in job.waits_for:
         ends["succeeded" if name in job.needs else "ended"].append(name)

@@ -1,7 +1,8 @@
-"""What has to be done for sweeps although no client asks for it: a sweep ends after `max_failures`, and the jobs that
-wait for labels learn of ends that nobody has told them.
+"""The upkeep of sweeps, which are sets of jobs with the same labels.
 
-The client that records a failure checks the count at once. `raftkv.sweeps/` lists what is left for the upkeep.
+It cancels the waiting jobs of a sweep that has reached `max_failures`, and catches up the jobs that wait for labels on
+ends that were not propagated to them. The client that records a failure checks the count at once. The keys below
+`raftkv.sweeps/` list the checks that are still outstanding.
 """
 
 import os
@@ -28,10 +29,10 @@ from raftkv.client.sansio.txn import Delete, ModRevision, nested
 
 SWEEPS: Final = b"raftkv.sweeps/"
 TURN_S: Final = 10.0
-"""A worker waits so long for another one to end a sweep, before it does that itself."""
+"""How long a worker waits for another worker to cancel a sweep before it does so itself."""
 REQUESTS_AT_ONCE: Final = 100
 WAITS_MAX: Final = 4
-"""The upkeep of a worker checks a part of so many waits, because its own claim waits meanwhile."""
+"""A worker's upkeep checks only this many waits for labels, and each in part, because it delays the worker's claim."""
 
 
 class Sweeps:
@@ -41,26 +42,27 @@ class Sweeps:
         self._table = table
         self._listing = listing
         self._starts: dict[LabelWait, bytes] = {}
-        """Where the next check of each wait begins."""
+        """For each wait for labels, the position at which its next partial check continues."""
 
     async def keep_up(self, *, in_full: bool) -> None:
-        """Check the counts of failures, and all waits for labels or a part of them."""
+        """Check the failure counts, and the waits for labels: all of them if `in_full`, otherwise a sample."""
         table = self._table
         await self._check_all(UNCHECKED)
         listed = pages(table.kv, table.prefix + label_waits.WAITING)
         waits = [wait async for keys in listed for key in keys if (wait := label_waits.wait_named(key))]
         self._starts = {wait: self._starts.get(wait, b"") for wait in waits}
-        # By chance, because a worker may live for only one upkeep.
+        # The sample is random instead of round-robin, because a worker may live for only one upkeep.
         for wait in waits if in_full else sorted(waits, key=lambda _: os.urandom(4))[:WAITS_MAX]:
             start = b"" if in_full else self._starts.get(wait, b"")
             self._starts[wait] = await label_waits.keep_up(table, wait, start, to_the_end=in_full)
 
     async def on_failure(self, job: Job) -> None:
-        """Check the count after this client has recorded the failure of a job."""
+        """Check the failure count of a sweep after this client has recorded the failure of one of its jobs."""
         table, name = self._table, UNCHECKED + sweep_name(job) + b"/"
         own, deadline = table.prefix + name + job.id.encode(), Deadline(TURN_S)
-        # In a broken sweep all workers fail together. One cancels the jobs, and the others wait, so that they start no
-        # more. An upkeep must not wait, because it has other queues to serve.
+        # In a broken sweep all workers fail together. The one with the oldest request for a check cancels the jobs. The
+        # others wait for it, so that they start no more jobs. An upkeep (NO_WORKER) must not wait, because it has other
+        # queues to serve.
         while job.history[-1]["who"] != NO_WORKER and not deadline.has_passed:
             requests = (await table.kv.range(prefix=table.prefix + name, keys_only=True)).kvs
             if all(request.key != own for request in requests):
@@ -75,7 +77,10 @@ class Sweeps:
         return (await self._table.kv.range(prefix=counted_prefix(self._table.prefix, sweep), count_only=True)).count
 
     async def _check_all(self, name: bytes) -> None:
-        """Serve the requests whose names begin so: end the sweeps in which too many jobs have failed."""
+        """Run the requested checks whose keys begin with `name`, and delete their keys.
+
+        The value of such a key is the `max_failures` of the failed job.
+        """
         table, prefix = self._table, self._table.prefix + UNCHECKED
         async for requests in pages(table.kv, table.prefix + name, limit=REQUESTS_AT_ONCE):
             checked, served = set(), []
@@ -91,6 +96,7 @@ class Sweeps:
                 await table.kv.txn().then(*served).commit()
 
     async def _check(self, sweep: bytes, failures_max: int) -> None:
+        """Cancel the waiting jobs of a sweep if at least `failures_max` of its counted failures are still valid."""
         table, prefix = self._table, counted_prefix(self._table.prefix, sweep)
         while await self._count(sweep) >= failures_max:
             counted = (await table.kv.range(prefix=prefix, limit=failures_max)).kvs
@@ -104,7 +110,7 @@ class Sweeps:
                 return
 
     async def _stop(self, sweep: bytes, failures: int, counted: KeyValue) -> bool:
-        """Cancel the waiting jobs of a sweep. False if a retry has deleted the key `counted` meanwhile."""
+        """Cancel the waiting jobs of a sweep. Returns False if a retry has deleted the key `counted` meanwhile."""
         is_counted = ModRevision(counted.key) == counted.mod_revision
 
         def note(job: Job) -> str:
@@ -127,7 +133,8 @@ class Sweeps:
 
 
 def _counts(key: KeyValue, job: Job | None, sweep: bytes) -> bool:
-    """Whether a key of the count stands for a failure. `job`: the one that has its id now."""
+    """Whether a key of the failure count still stands for a failure. `job` is the job that has its id now."""
     if job is None or sweep_name(job) != sweep:
+        # The failed job is gone. Its failure still counts if the job was to be removed by `keep_failed`.
         return key.value == EXPIRES
     return job.state in FAILURES

@@ -1,14 +1,14 @@
-"""Who used how much: the sums of a queue by day, tenant and resource. They outlive its jobs.
+"""The resource usage of a queue, summed by day, tenant and resource. The sums outlive the jobs.
 
 | key below `NAME/raftkv.usage/` | is |
 |---|---|
-| `new/REVISION-HASH` | an attempt that has ended and is not in the sums yet. HASH stands for the id of its job |
-| `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH stands for the tenant |
+| `new/REVISION-HASH` | the record of an ended attempt that is not in the sums yet. HASH is that of the job's id |
+| `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH is that of the tenant |
 
 The transaction that ends an attempt also writes its record, so each attempt has exactly one. It cannot add to the sums
-itself, because the ends of different jobs would conflict. Now and then, the client that has written a record folds the
-records into the sums: one conditional transaction adds them and deletes them. A reader adds sums and records at one
-revision, so its result does not depend on whether a fold has happened.
+itself, because the ends of different jobs would conflict. From time to time, the client that has written a record folds
+the records into the sums: one conditional transaction adds them and deletes them. A reader adds up sums and records at
+one revision, so its result does not depend on whether a fold has happened.
 """
 
 import json
@@ -29,15 +29,15 @@ from raftkv.wire.commands import prefix_range_end
 TABLE: Final = b"raftkv.usage/"
 DAY_S: Final = 86_400
 ATTEMPT_DAYS_MAX: Final = 366
-"""Only the last so many days of an attempt count. That limits the effect of a clock that was never set."""
+"""Only this many days at the end of an attempt count, which limits the effect of a clock that was never set."""
 RESOURCES_MAX: Final = 32
-"""So many resources of a job count. Its record has to fit into the request that ends the attempt."""
+"""Only this many resources of a job count, because the record must fit into the request that ends the attempt."""
 AMOUNT_MAX: Final = 1e30
 """A larger amount counts as this one, so that no sum becomes infinite."""
 FOLDED_RECORDS_MAX: Final = 32
 FOLDED_SUMS_MAX: Final = 32
 FOLD_STEPS_MAX: Final = 4
-"""One of 16 records starts a fold of up to so many transactions. So a backlog shrinks faster than it can grow."""
+"""One record in 16 starts a fold of up to this many transactions, so a backlog shrinks faster than it can grow."""
 
 _RECORDS: Final = TABLE + b"new/"
 _SUMS: Final = TABLE + b"day/"
@@ -47,19 +47,23 @@ _UNDECODABLE: Final = (ValueError, TypeError, LookupError, AttributeError, Overf
 
 
 class Usage(NamedTuple):
-    """How much of one resource the jobs of one tenant have used on one day, as `jobs.usage()` lists it."""
+    """How much of one resource the jobs of one tenant have used on one day, as `jobs.usage()` lists it.
+
+    Attributes:
+        day: The day in UTC.
+        tenant: The `owner` of the jobs. Empty for jobs without an owner.
+        resource: The name of the resource.
+        seconds: The amount times the duration times the number of workers: 8 GPUs for a minute are 480.
+    """
 
     day: date
-    """In UTC."""
     tenant: str
-    """The `owner` of the jobs. Empty for jobs without one."""
     resource: str
     seconds: float
-    """Amount times seconds times workers: 8 GPUs for a minute are 480."""
 
 
 class _Record(NamedTuple):
-    """An attempt. Its times are seconds since 1970, and its amounts are those of all its workers together."""
+    """The usage of one attempt. Times are in seconds since 1970, and amounts are summed over all its workers."""
 
     tenant: str
     begin_s: float
@@ -67,7 +71,7 @@ class _Record(NamedTuple):
     amounts: Mapping[str, float]
 
     def days(self) -> Iterator[tuple[date, float, float]]:
-        """Each of its days, with the times at which it begins and ends on that day."""
+        """Split the attempt at midnight in UTC: yield each day, with the start and the end of the attempt on it."""
         begin_s = self.begin_s
         while begin_s < self.end_s:
             number = int(begin_s // DAY_S)
@@ -84,12 +88,12 @@ class _Record(NamedTuple):
 
 
 def may_count(job: Job) -> bool:
-    """Whether the current attempt of a running job can have a record. It is false for a plain job, at little cost."""
+    """A cheap check of whether the current attempt of a running job can have a usage record."""
     return bool(job.resources or (job.history and "amounts" in job.history[-1]))
 
 
 def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], bool]:
-    """What records the attempt that ends with this change, and whether `fold` is due after that."""
+    """Return the operations that record the attempt which ends with this change, and whether `fold` is then due."""
     try:
         begin = old.history[-1]
         wanted = begin.get("amounts", old.resources)
@@ -99,29 +103,32 @@ def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], b
             amounts[shortened(name, NAME_BYTES_MAX)] += min(amount, AMOUNT_MAX) * old.workers
         record = _checked(shortened(old.owner, 4 * NAME_BYTES_MAX), begin["when"], new.history[-1]["when"], amounts)
     except _UNDECODABLE:
-        return (), False  # another program has written the document, and the attempt has to end all the same
+        # Another program has written the document. The attempt still has to end, so it gets no record.
+        return (), False
     if begin.get("state") != RUNNING or not amounts or record.begin_s >= record.end_s:
         return (), False
-    # A job has each revision only once, but the jobs of a batch share it.
+    # The revision is unique for one job, but the jobs of a batch share it, so the key also needs the job's id. The
+    # first hex digit of the hash selects the one record in 16 that starts a fold.
     name = _hash(f"{old.revision}/{old.id}")
     return [Put(prefix + _RECORDS + b"%d-%s" % (old.revision, name), record.pack())], name.startswith(b"0")
 
 
 async def fold(kv: ClientOperations, prefix: bytes) -> None:
-    """Move some records into the sums. It stops at an error, such as a full cluster: the next fold continues."""
+    """Move some records into the sums. An error, such as a full cluster, is ignored: the next fold continues."""
     start = b""
     with suppress(RaftKVError):
         for _ in range(FOLD_STEPS_MAX):
             (found,) = await read(kv, page(prefix + _RECORDS, start=start, limit=FOLDED_RECORDS_MAX))
             records = [(entry, record) for entry in found.kvs if (record := _unpack_record(entry)) is not None]
             if not records and found.more:
+                # This page has only foreign keys, so skip it.
                 start = after(found.kvs[-1])
             elif not records or not await _fold_some(kv, prefix, records):
                 return
 
 
 async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tuple[KeyValue, _Record]]) -> bool:
-    """Fold as much of these records as one transaction can. False if another client was faster."""
+    """Fold as much of these records as fits into one transaction. Returns False if another client was faster."""
     added: dict[tuple[date, str], list[dict[str, float]]] = {}
     operations: list[Operation] = []
     for entry, record in records:
@@ -134,6 +141,7 @@ async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tupl
         if rest.begin_s >= rest.end_s:
             operations.append(Delete(entry.key))
         elif rest is not record:
+            # Only the first days of this record fit, so the record keeps its remaining days.
             operations.append(Put(entry.key, rest.pack()))
     keys = [_sums_key(prefix, day, tenant) for day, tenant in added]
     conditions = [ModRevision(entry.key) == entry.mod_revision for entry, _ in records]
@@ -167,7 +175,7 @@ async def read_usage(
 
 
 def summed(rows: Iterable[Usage]) -> list[Usage]:
-    """One row for each day, tenant and resource, sorted."""
+    """Merge the rows into one for each day, tenant and resource, sorted."""
     parts: dict[tuple[date, str, str], list[float]] = defaultdict(list)
     for row in rows:
         parts[row.day, row.tenant, row.resource].append(row.seconds)
@@ -175,7 +183,7 @@ def summed(rows: Iterable[Usage]) -> list[Usage]:
 
 
 def day_of(time_s: float) -> date:
-    """The day in UTC of a time in seconds since 1970. An earlier time has the first day."""
+    """The day in UTC of a time in seconds since 1970. A negative time gives 1970-01-01."""
     return _EPOCH + timedelta(max(time_s, 0.0) // DAY_S)
 
 
@@ -195,28 +203,28 @@ def _sums_key(prefix: bytes, day: date, tenant: str) -> bytes:
 
 
 def _hash(text: str) -> bytes:
-    """A name of a fixed length, so that no id and no tenant makes a key too long, or look like that of a recipe."""
+    """Hash to a fixed length, so that no id or tenant makes a key too long, or makes it look like a recipe's key."""
     from hashlib import blake2b
 
     return blake2b(text.encode(errors="backslashreplace"), digest_size=10).hexdigest().encode()
 
 
 def _checked(tenant: Any, begin_s: Any, end_s: Any, amounts: Any) -> _Record:
-    """Raises one of _UNDECODABLE."""
+    """Validate and build a record, cut to its last ATTEMPT_DAYS_MAX days. Raises one of _UNDECODABLE."""
     if not (isinstance(tenant, str) and begin_s >= 0 and 0 <= end_s < _TIME_MAX_S):
         raise ValueError("not the record of an attempt")
     return _Record(tenant, max(begin_s, end_s - ATTEMPT_DAYS_MAX * DAY_S), end_s, _numbers(amounts))
 
 
 def _numbers(amounts: Any) -> dict[str, float]:
-    """Raises one of _UNDECODABLE."""
+    """Validate amounts and convert them to floats. Raises one of _UNDECODABLE."""
     if not all(0 <= amount < AMOUNT_MAX**3 for amount in amounts.values()):
         raise ValueError("not amounts")
     return {name: float(amount) for name, amount in amounts.items()}
 
 
 def _unpack_record(entry: KeyValue) -> _Record | None:
-    """None if the key holds something else."""
+    """Decode a record, or return None if the key holds something else."""
     try:
         return _checked(**json.loads(entry.value))
     except _UNDECODABLE:
@@ -224,7 +232,7 @@ def _unpack_record(entry: KeyValue) -> _Record | None:
 
 
 def _unpack_sums(entry: KeyValue) -> list[Usage]:
-    """Nothing if the key holds something else."""
+    """Decode the sums of one day and tenant. The list is empty if the key holds something else."""
     try:
         sums = json.loads(entry.value)
         day = date.fromisoformat(sums["day"])

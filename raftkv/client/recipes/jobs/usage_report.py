@@ -17,12 +17,12 @@ FIRST_RESOURCES: Final = ("gpu", "cpu")
 
 
 async def queues_with_usage(kv: ClientOperations) -> list[bytes]:
-    """The prefixes of the queues that have counted any attempt, and that the user may read."""
+    """The prefixes of the queues that have recorded any usage, and that the user may read."""
     return await find_prefixes(kv, TABLE)
 
 
 async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
-    """Whether the prefix has the counter or the wake-up key of a queue, or sums that are left of one."""
+    """Whether a queue exists at the prefix: it has an order counter, a wake-up key, or at least usage records."""
     sums = page(prefix + TABLE, limit=1, keys_only=True)
     return any(found.kvs for found in await read(kv, Get(prefix + b"n"), Get(prefix + WAKE_UP_KEY), sums))
 
@@ -30,9 +30,9 @@ async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
 async def report(
     kv: ClientOperations, prefixes: Iterable[bytes], since: date, until: date | None = None, resource: str = ""
 ) -> dict[str, Any]:
-    """The sums of these queues as JSON: its `resources`, the ranking of the `tenants`, and the rows of the `days`.
+    """Add up the usage of these queues, only that of `resource` if one is given.
 
-    With `resource`, only that one.
+    The result is a JSON object with the `resources`, the ranking of the `tenants`, and the rows of the `days`.
     """
     rows = summed([row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
     rows = [row for row in rows if resource in ("", row.resource)]

@@ -1,13 +1,15 @@
-"""The workers of a job queue: what they have, how many there are, and which jobs they leave to others.
+"""The workers of a job queue: their resources, their number, and which jobs they leave to other workers.
 
 | key | is |
 |---|---|
-| `v/wLEASE` | a worker, on the lease of its claims: its name and its resources |
-| `back/MACHINE/LEASE` | a worker of the shell is expected back after a job. The value is that of its `v/` key |
+| `v/wLEASE` | a worker's name and resources, on the lease of its claims |
+| `back/MACHINE/LEASE` | a shell worker that is expected back after a job. The value is that of its `v/` key |
+
+A shell worker is a loop of `raftkv job claim`, which has no process between two jobs.
 
 A worker leaves a job to others if the job has just failed on its machine, or if that machine is set aside
-(failures.py). All this is advice: a job is never kept from the only worker that can do it. A drained
-machine (drain.py) starts no job at all, so nothing is left to it, and no job for several workers counts on it.
+(failures.py). This is only a preference: a job is never kept from the only worker that can do it. A drained machine
+(drain.py) starts no job at all, so no job is left to it, and no job for several workers counts on it.
 """
 
 import builtins
@@ -32,43 +34,49 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, RaftKVError
 
 ELSEWHERE_S: Final = 60.0
-"""So long a job that has failed is left to other machines."""
+"""How long a job is left to other machines after it has failed on one."""
 BACK_S: Final = 15.0
-"""So long a worker of the shell still counts after its job."""
+"""How long a shell worker is still counted after its job has ended."""
 DECODED_WORKERS_MAX: Final = 64
-"""Each worker of a job counts the others. Those of a larger job count keys, because reading them takes too long."""
+"""Every worker of a job counts the available workers. For larger jobs they count keys, because decoding is slow."""
 
 
 class Worker(NamedTuple):
-    """A worker of a queue, as `jobs.workers()` lists it."""
+    """A worker of a queue, as `jobs.workers()` lists it.
+
+    Attributes:
+        name: The name of the worker, which is HOST:PID by default.
+        machine: The name without `:NUMBER`.
+        resources: The resources that the worker has.
+        jobs: The ids of the jobs that the worker has claimed.
+        failures: How often, since its last success, the machine has failed a job that then succeeded elsewhere.
+        is_set_aside: Whether, because of such failures, the machine for a while gets only the jobs that no other
+            machine can do.
+    """
 
     name: str
     machine: str
-    """Its name without `:NUMBER`. The default name is HOST:PID."""
     resources: Mapping[str, Any]
     jobs: Sequence[str]
-    """The ids of the jobs that it has claimed."""
     failures: int
-    """How many times since its last success its machine has failed a job that then succeeded elsewhere."""
     is_set_aside: bool
-    """For a while, its machine gets only the jobs that no other machine can do."""
 
 
 class Wanted(NamedTuple):
-    """What a job asks of its worker."""
+    """What a job requires of its worker: these resources, on a machine that is not in `failed_on`."""
 
     resources: Mapping[str, Any]
     failed_on: Sequence[str] = ()
 
 
 class Census(NamedTuple):
-    """The workers that have certain resources. One that works on several jobs at once counts for each of them."""
+    """Counts of the workers that have certain resources. A worker with several claims counts once for each."""
 
     claims: Sequence[str]
-    """The id of the job for each of their claims."""
+    """The job id of each claim of these workers."""
     idle: int
     expected: int
-    """Workers of the shell between two jobs."""
+    """The number of shell workers that are between two jobs."""
 
     @property
     def total(self) -> int:
@@ -76,7 +84,7 @@ class Census(NamedTuple):
 
 
 class _About(NamedTuple):
-    """The value of a worker's key."""
+    """The decoded value of a worker's `v/` or `back/` key."""
 
     name: str
     resources: Mapping[str, Any]
@@ -84,7 +92,7 @@ class _About(NamedTuple):
 
 
 class WorkerTable:
-    """The workers of one queue, as one of them sees them."""
+    """Registers one worker of a queue, and reads the keys of all its workers."""
 
     def __init__(self, table: JobTable, resources: Mapping[str, object] | None) -> None:
         self._table = table
@@ -103,17 +111,19 @@ class WorkerTable:
         await self.failures.reinstate(machine_of(worker))
 
     def _worker_key(self, lease: int) -> bytes:
-        return self._table.prefix + b"v/w%x" % lease  # not the lease alone, as the key of a lock has it
+        # The "w" keeps this apart from the key of a lock, which ends in the bare lease id.
+        return self._table.prefix + b"v/w%x" % lease
 
     def _back_prefix(self, worker: str) -> bytes:
         return self._table.prefix + b"back/" + machine_of(worker).encode() + b"/"
 
-    # Coming and going.
+    # Registration.
 
     async def register(self, lease: LeaseHandle, name: str, *, is_machine: bool = False) -> None:
-        """Let others see this worker for as long as its lease lasts. `is_machine`: it is one of fleet/.
+        """Make this worker visible to others for as long as its lease lasts.
 
-        Raises InvalidRequest for any other worker if the queue's machines have a pool, whose quotas it would evade.
+        `is_machine` is true for a machine of `raftkv job work` (fleet/). Any other worker gets InvalidRequest if the
+        queue's machines use a pool, because it would evade the pool's quotas.
         """
         if self._registered == lease.id:
             return
@@ -130,8 +140,8 @@ class WorkerTable:
                     f"{machine.name} works on it: use `raftkv job work --pool {machine.pool}`, or another queue"
                 )
         self._registered = lease.id
-        # Each run of a shell loop can have another process id. So this worker is any one that is expected back on its
-        # machine with its resources, and must not count twice.
+        # Each iteration of a shell loop has a new process id, so this worker may be any of those that are expected back
+        # on its machine with the same resources. Delete one such key, so that the worker is not counted twice.
         for entry in expected.kvs:
             if (found := self._expected(entry)) is not None and found[1].resources == self.resources:
                 is_there = ModRevision(entry.key) == entry.mod_revision
@@ -139,21 +149,22 @@ class WorkerTable:
                     return
 
     async def expect_back(self, job_id: str, token: Revision) -> None:
-        """Let the worker of a claim count for BACK_S seconds, although its process is about to end.
+        """Keep counting the worker of a claim for BACK_S seconds, although its process is about to exit.
 
-        Otherwise a job for several workers of the shell would never find enough of them.
+        Otherwise a job for several shell workers would never find enough of them.
         """
         table = self._table
-        with suppress(RaftKVError):  # the report on the job matters more, and says what is wrong
+        # The report on the job follows. It matters more, and raises the error if there is one.
+        with suppress(RaftKVError):
             for claim in await table.claims(job_id):
                 if claim.create_revision == token and (own := await table.kv.get_kv(self._worker_key(claim.lease))):
                     key = self._back_prefix(claim.value.decode(errors="replace")) + b"%x" % claim.lease
                     await table.kv.put(key, own.value, lease=await table.expiry_leases.get(BACK_S))
 
-    # Reading. Other programs can have keys in all of these tables, so only what is decoded counts.
+    # Reading. Other programs can have keys below the same prefixes, so only keys that can be decoded count.
 
     async def _read(self, *parts: bytes) -> builtins.list[builtins.list[KeyValue]]:
-        """All keys of these tables. Large ones are not read at one revision."""
+        """Read all keys below each of these prefixes of the queue. Later pages can be of a later revision."""
         kv, prefixes = self._table.kv, [self._table.prefix + part for part in parts]
         tables = []
         for prefix, found in zip(prefixes, await read(kv, *map(page, prefixes)), strict=True):
@@ -165,12 +176,12 @@ class WorkerTable:
         return tables
 
     def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _About]:
-        """The workers among keys of the table `v/`."""
+        """Decode the workers among keys below `v/`, by their lease."""
         own = (entry for entry in entries if entry.lease and entry.key == self._worker_key(entry.lease))
         return {entry.lease: about for entry in own if (about := _unpack(entry)) is not None}
 
     def _expected(self, entry: KeyValue) -> tuple[int, _About] | None:
-        """The last lease of a worker and its description, by a key of the table `back/`."""
+        """Decode a key below `back/` into the worker's last lease and its description. None for a foreign key."""
         about = _unpack(entry)
         if about is None or not entry.lease or not entry.key.startswith(prefix := self._back_prefix(about.name)):
             return None
@@ -180,11 +191,11 @@ class WorkerTable:
             return None
 
     def _name_in(self, entry: KeyValue) -> str:
-        """What follows the letter of the table in a key."""
+        """The rest of a key behind the queue's prefix and a one-letter table such as `c/`."""
         return entry.key[len(self._table.prefix) + 2 :].decode(errors="replace")
 
     async def list(self, *, with_expected: bool = True, with_drained: bool = True) -> builtins.list[Worker]:
-        """All of them, by name. A worker of version 0.1 is seen only while it has a job."""
+        """List the workers, sorted by name. A worker of version 0.1 is visible only while it has a job."""
         parts = b"v/", b"c/", b"f/", b"a/", b"back/", self._drained_part
         registered, claims, counts, aside, back, drains = await self._read(*parts)
         drained = drained_among(self._table, drains)
@@ -197,7 +208,7 @@ class WorkerTable:
             named[claim.lease] = _About(claim.value.decode(errors="replace"), {})
         named |= self._by_lease(registered)
         if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
-            set_aside = set()  # there is no better machine
+            set_aside = set()  # if all usable machines are set aside, none is treated so
         if with_expected:
             named = dict(filter(None, map(self._expected, back))) | named
         workers = (
@@ -215,12 +226,12 @@ class WorkerTable:
         return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
 
     async def ignoring_drains(self, machine: str) -> builtins.list[str]:
-        """The names of the registered workers on a machine that are too old to know a drain."""
+        """The names of the registered workers on a machine whose version is too old to obey a drain."""
         workers = self._by_lease((await self._read(b"v/"))[0]).values()
         return sorted(one.name for one in workers if machine_of(one.name) == machine and not one.obeys_drains)
 
     async def census(self, resources: Mapping[str, Any]) -> Census:
-        """The workers with these resources that have a claim, wait for one, or are expected back, unless drained."""
+        """Count the workers with these resources that have a claim, are idle or are expected back, unless drained."""
         # Any worker can do a job without resources, also one of version 0.1, which does not register.
         parts = b"c/", b"idle/", COORDINATOR_KEY, b"back/", self._drained_part, *([b"v/"] if resources else [])
         claims, idle, coordinator, back, drains, *registered = await self._read(*parts)
@@ -242,11 +253,14 @@ class WorkerTable:
         )
 
     async def count(self, resources: Mapping[str, Any], needed: int, keys: int) -> int:
-        """How many workers there are for a job that needs so many. `keys` is the sum of `worker_counts`."""
+        """Count the workers for a job that needs `needed` of them.
+
+        `keys` is the sum of `worker_counts`, which stands in for a census if the job is large and has no resources.
+        """
         if resources or needed <= DECODED_WORKERS_MAX:
             return (await self.census(resources)).total
         back, drains = await self._read(b"back/", self._drained_part)
-        if drains:  # the number of keys includes the workers of these machines
+        if drains:  # `keys` includes the workers of drained machines
             return (await self.census(resources)).total
         return keys + sum(self._expected(entry) is not None for entry in back)
 
@@ -256,8 +270,8 @@ class WorkerTable:
         """Whether a job that has failed on this worker's machine should be left to another one."""
         if job.workers > 1 or machine_of(worker) not in job.failed_on:
             return False
-        # The clock that counts is that of the client that has queued the job. A wrong one only changes how long it is
-        # left.
+        # This compares the local clock with that of the client that queued the job. A wrong clock only changes how long
+        # the job is left to others.
         if not job.history or not 0 <= time() - job.history[-1]["when"] < ELSEWHERE_S:
             return False
         return any(
@@ -266,7 +280,7 @@ class WorkerTable:
         )
 
     async def replacements(self, worker: str) -> Sequence[Mapping[str, Any]]:
-        """The resources of the workers to which this one leaves its jobs. Empty unless its machine is set aside."""
+        """The resources of each worker that takes over this worker's jobs. Empty unless its machine is set aside."""
         machine = machine_of(worker)
         if await self._table.kv.get_kv(self.failures.keys_of(machine)[1]) is None:
             return []
@@ -281,12 +295,14 @@ class WorkerTable:
 
     async def wake_able(self, idle: IdleWorker, kinds: Sequence[Mapping[str, Any]]) -> None:
         """Wake idle workers for jobs that need these resources."""
-        # The number of woken workers is limited. Each kind gets its own, so that a rare one is not left out.
+        # One call wakes a limited number of workers. Each kind of job gets its own call, so that a rare kind is not
+        # left out.
         for leases in dict.fromkeys(await self._able_for_each([Wanted(resources) for resources in kinds])):
             if leases:
                 await idle.wake_others(len(leases), leases)
 
     async def _able_for_each(self, wanted: Sequence[Wanted]) -> builtins.list[frozenset[int]]:
+        """For each job, the leases of the registered workers that can do it and are not drained."""
         registered, drains = await self._read(b"v/", self._drained_part)
         drained = drained_among(self._table, drains)
         workers = {
@@ -303,11 +319,11 @@ class WorkerTable:
 
 
 def _unpack(entry: KeyValue) -> _About | None:
-    """None if the key holds something else."""
+    """Decode the value of a worker's key, or return None if the key holds something else."""
     try:
         match json.loads(entry.value):
             case {"name": str(name), "resources": dict(resources), **more}:
-                name.encode()  # it becomes a part of keys
+                name.encode()  # raises unless the name is valid UTF-8, which it must be as a part of keys
                 return _About(name, checked_resources(resources), more.get("obeys_drains") is True)
     except (ValueError, RecursionError, InvalidRequest):
         pass
