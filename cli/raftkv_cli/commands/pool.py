@@ -265,9 +265,9 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
         pools = []  # reading a pool can need more permissions than using it
     run_seconds = min(filter(None, [call.seconds("--max-run"), *(pool["max_run"] for pool in pools)]), default=0.0)
     if not run_seconds or any(pool["notice"] for pool in pools):
-        return TimeLimit(grant.preempted, lambda: before(grant.ends_in or 0.0))
+        return TimeLimit(grant.preempted, lambda: with_margin(grant.ends_in or 0.0))
     grace_seconds = min(call.seconds("--grace", GRACE_SECONDS), run_seconds / 4)
-    return TimeLimit(grant.preempted, lambda: before(grace_seconds), run_seconds - grace_seconds)
+    return TimeLimit(grant.preempted, lambda: with_margin(grace_seconds), run_seconds - grace_seconds)
 
 
 def also(call: Call) -> dict[str, dict[str, int]]:
@@ -275,7 +275,7 @@ def also(call: Call) -> dict[str, dict[str, int]]:
     return named_amounts(call.text("--also"), "--also") if "--also" in call.options else {}
 
 
-def before(seconds: float) -> float:
+def with_margin(seconds: float) -> float:
     """Subtracts a margin for the time that the notice takes to arrive, and that a killed process takes to exit."""
     return seconds - min(MARGIN_SECONDS, seconds / 4)
 

@@ -266,11 +266,11 @@ def _needs_upgrade(what: str, refusal: Unsupported) -> Unsupported:
 
 
 # The fields of a pool's row that are not settings.
-_USE = ("name", "used", "granted", "waiting", "machines_used")
+_NOT_SETTINGS = ("name", "used", "granted", "waiting", "machines_used")
 
 
 def pool_info(row: Mapping[str, Any]) -> PoolInfo:
-    rest = {name: value for name, value in row.items() if name not in _USE}
+    rest = {name: value for name, value in row.items() if name not in _NOT_SETTINGS}
     settings = {
         name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in rest.items()
     }

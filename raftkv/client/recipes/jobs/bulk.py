@@ -85,12 +85,12 @@ class BulkChange:
         places, sweeps = {}, set()
         async for job in jobs:
             if IS_POSSIBLE[self._action](job):
-                places[job.id] = self._place(job)
+                places[job.id] = self._sort_key(job)
                 if job.max_failures and self._action == "retry":
                     sweeps.add(sweep_name(job))
         return places, sweeps
 
-    def _place(self, job: Job) -> tuple[int, int]:
+    def _sort_key(self, job: Job) -> tuple[int, int]:
         """The sort key that decides when this job is changed."""
         if self._action != "cancel":
             # Oldest first: the dependencies of a job must be retried before the job itself.
@@ -101,7 +101,7 @@ class BulkChange:
         return {SUBMITTED: 0, QUEUED: 1 if job.workers == 1 else 2}.get(job.state, 3), -job.order
 
     async def _change(self, ids: Sequence[str], *, spares_running: bool) -> list[str]:
-        """Change the jobs in this order. With `spares_running`, skip those that are running now and return their ids."""
+        """Change the jobs in this order. With `spares_running`, skip the running ones and return their ids."""
         spared = []
         for first in range(0, len(ids), BATCH_JOBS_MAX):
             left = ids[first : first + BATCH_JOBS_MAX]

@@ -33,7 +33,7 @@ from raftkv.errors import Compacted, JobNotFound, RaftKVError
 UNKNOWN: Final = "unknown"
 # Matches the end of a document whose job neither waits for others nor has ended without success, and so blocks no job.
 # The keys of a document are sorted, so only `workers` follows `state`.
-_HARMLESS: Final = re.compile(rb'"state": "(?:queued|running|succeeded)", "workers": \d+}\Z')
+_BLOCKS_NO_JOB: Final = re.compile(rb'"state": "(?:queued|running|succeeded)", "workers": \d+}\Z')
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,11 @@ class Progress:
     def _note(self, document: KeyValue) -> str:
         """Update the state from a job's document, which is empty if the job was removed. Returns the job's id."""
         job_id = as_id(document.key[len(self._documents) :])
-        if self._hint not in document.value and job_id not in self._chosen and _HARMLESS.search(document.value[-80:]):
+        if (
+            self._hint not in document.value
+            and job_id not in self._chosen
+            and _BLOCKS_NO_JOB.search(document.value[-80:])
+        ):
             self._forget(job_id)
             return job_id
         job = self._table.job_of(document)
@@ -173,14 +177,14 @@ class Progress:
         if self._is_chosen(job):
             self._set_state(job_id, job.state)
         else:
-            self._note_end(job_id)  # a chosen job may have been removed, and its id reused by this one
+            self._note_gone(job_id)  # a chosen job may have been removed, and its id reused by this one
         return job_id
 
     def _note_removal(self, job_id: str) -> None:
         self._forget(job_id)
-        self._note_end(job_id)
+        self._note_gone(job_id)
 
-    def _note_end(self, job_id: str) -> None:
+    def _note_gone(self, job_id: str) -> None:
         """Handle a job that is gone. If it was chosen and its end was not seen, count it as unknown."""
         if job_id in self._chosen and self._chosen[job_id] not in ENDED:
             self._set_state(job_id, UNKNOWN)

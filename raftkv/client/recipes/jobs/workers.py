@@ -83,7 +83,7 @@ class Census(NamedTuple):
         return len(self.claims) + self.idle + self.expected
 
 
-class _About(NamedTuple):
+class _WorkerRecord(NamedTuple):
     """The decoded value of a worker's `v/` or `back/` key."""
 
     name: str
@@ -175,12 +175,12 @@ class WorkerTable:
             tables.append(entries)
         return tables
 
-    def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _About]:
+    def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _WorkerRecord]:
         """Decode the workers among keys below `v/`, by their lease."""
         own = (entry for entry in entries if entry.lease and entry.key == self._worker_key(entry.lease))
         return {entry.lease: about for entry in own if (about := _unpack(entry)) is not None}
 
-    def _expected(self, entry: KeyValue) -> tuple[int, _About] | None:
+    def _expected(self, entry: KeyValue) -> tuple[int, _WorkerRecord] | None:
         """Decode a key below `back/` into the worker's last lease and its description. None for a foreign key."""
         about = _unpack(entry)
         if about is None or not entry.lease or not entry.key.startswith(prefix := self._back_prefix(about.name)):
@@ -202,10 +202,10 @@ class WorkerTable:
         failures = {self._name_in(entry): failures_in(entry) for entry in counts}
         set_aside = {self._name_in(entry) for entry in aside if is_aside_key(entry)}
         jobs: dict[int, list[str]] = {}
-        named: dict[int, _About] = {}
+        named: dict[int, _WorkerRecord] = {}
         for claim in sorted(self._table.claims_among(claims), key=lambda claim: claim.key):
             jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
-            named[claim.lease] = _About(claim.value.decode(errors="replace"), {})
+            named[claim.lease] = _WorkerRecord(claim.value.decode(errors="replace"), {})
         named |= self._by_lease(registered)
         if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
             set_aside = set()  # if all usable machines are set aside, none is treated so
@@ -318,13 +318,13 @@ class WorkerTable:
         ]
 
 
-def _unpack(entry: KeyValue) -> _About | None:
+def _unpack(entry: KeyValue) -> _WorkerRecord | None:
     """Decode the value of a worker's key, or return None if the key holds something else."""
     try:
         match json.loads(entry.value):
             case {"name": str(name), "resources": dict(resources), **more}:
                 name.encode()  # raises unless the name is valid UTF-8, which it must be as a part of keys
-                return _About(name, checked_resources(resources), more.get("obeys_drains") is True)
+                return _WorkerRecord(name, checked_resources(resources), more.get("obeys_drains") is True)
     except (ValueError, RecursionError, InvalidRequest):
         pass
     return None
