@@ -61,17 +61,17 @@ from raftkv_cli.spec import (
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
-DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
+DURATIONS = ("--run-limit", "--progress-limit", "--every", "--keep", "--keep-failed")
 PRIORITY = integer_at_least(-(10**9), 10**9)
 TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
 GRACE = grace_option("the claim is lost").of("claim")
 CHANGED = {
     "cancel": "waits or runs",
-    "release": "waits for its release, a time or other jobs",
+    **dict.fromkeys(("unblock", "release"), "is on hold, or waits for a time or other jobs"),
     "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
-"""Which jobs an action on many changes, for messages."""
+"""For each bulk action, which jobs it applies to. The text ends the message that no job has matched."""
 PATH_BYTES_MAX = 4096
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
@@ -94,6 +94,7 @@ def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
 
 
 def labels(call: Call) -> dict[str, str] | None:
+    """The labels from --label and --sweep, or None without these options. Raises UsageError."""
     found = labels_in(call, "--label")
     if "--sweep" not in call.options:
         return found
@@ -108,7 +109,7 @@ def labels_in(call: Call, option: str) -> dict[str, str] | None:
 
 
 def resources(call: Call) -> dict[str, object]:
-    """A number is an amount, and anything else a text that must be the same."""
+    """Parses --resources. A number is an amount, and any other value is a text that has to match exactly."""
     found: dict[str, object] = {}
     for name, value in named_values(call, "--resources").items():
         try:
@@ -136,7 +137,7 @@ def variable(text: str) -> tuple[str, str]:
 
 
 def directory(text: str) -> str:
-    """A relative path begins where the job is submitted, and ~ is the home directory of the worker."""
+    """Converts --directory. A relative path is resolved here, and ~ is left for the worker to expand."""
     if not text.isprintable() or not 0 < len(text.encode()) <= PATH_BYTES_MAX:
         raise ValueError(f"is not a path of 1 to {PATH_BYTES_MAX} bytes of printable text")
     return text if text.startswith("~") else os.path.abspath(text)
@@ -165,7 +166,7 @@ def duration_option(name: str, text: str) -> Option:
 
 
 def text_of(data: bytes) -> str:
-    """Text of any bytes, which a worker gets unchanged."""
+    """Decodes any bytes without loss, so that `bytes_of` gives the worker the same bytes."""
     return data.decode("utf-8", "surrogateescape")
 
 
@@ -174,7 +175,10 @@ def bytes_of(text: str) -> bytes:
 
 
 def payloads_of(call: Call) -> list[str]:
-    """PAYLOAD, the words after -- as a line for the shell, or each line of a file. Raises UsageError."""
+    """The payloads to submit: PAYLOAD, the words after -- quoted as one shell line, or the lines of the input.
+
+    Raises UsageError, or Failed for a sweep without jobs.
+    """
     words = [call.arguments["PAYLOAD"], *call.rest] if "PAYLOAD" in call.arguments else [*call.rest]
     if "--sweep" in call.options:
         if call.rest:
@@ -194,7 +198,8 @@ def payloads_of(call: Call) -> list[str]:
 
 
 def submit(call: Call) -> None:
-    call.at_most_one("--after", "--at")
+    delay_option = call.at_most_one("--delay", "--after", "--at")
+    retry_delay_option = call.at_most_one("--retry-delay", "--pause")
     call.at_most_one("--sweep", "--id")
     call.at_most_one("--sweep", "--lines")
     payloads, job_id, name = payloads_of(call), call.text("--id"), call.text("--sweep")
@@ -216,7 +221,8 @@ def submit(call: Call) -> None:
         "needs_labels": labels_in(call, "--needs-label"),
         "follows_labels": labels_in(call, "--follows-label"),
         "max_failures": call.number("--max-failures"),
-        "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
+        "delay": max(call.seconds("--at") - time(), 0.0) if delay_option == "--at" else call.seconds(delay_option),
+        "retry_delay": call.seconds(retry_delay_option),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
     numbered = [f"{job_id}.{n}" if job_id and call.flag("--lines") else job_id for n in range(1, len(payloads) + 1)]
@@ -250,7 +256,7 @@ def submit(call: Call) -> None:
 
 
 def run_again(call: Call, *which: str) -> str:
-    """The command line for that, for messages."""
+    """A hint for messages, with the `raftkv job retry` command line. `which` is an id, or an option and its value."""
     queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
     what = "it" if len(which) == 1 else "those without success"
     return f"`{shlex.join(['raftkv', 'job', 'retry', *which, *queue])}` runs {what} again"
@@ -283,7 +289,7 @@ def table_row(job: Job) -> tuple[str, ...]:
 
 
 def situation(job: Job) -> str:
-    """What a running job reports, or what another one waits for."""
+    """A short text for tables: the progress that a job has reported, or what a submitted job waits for."""
     if job.state != "submitted":
         return " ".join(filter(None, (job.progress, job.link)))
     if job.waits_for:
@@ -341,12 +347,14 @@ def show_logs(job: Job) -> None:
 def work_on_machine(call: Call) -> None:
     if os.name != "posix":
         raise Failed("work needs Linux or macOS: use `raftkv job claim -- COMMAND` in a loop")
-    from raftkv_cli.job_work import worker  # only now, because the other actions would have to wait for asyncio
+    # Imported late, so that the other actions do not pay for importing asyncio.
+    from raftkv_cli.job_work import worker
 
     worker.work(call, resources(call))
 
 
 def claim(call: Call) -> int:
+    """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
     if call.rest:
         return is_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
@@ -362,7 +370,7 @@ def claim(call: Call) -> int:
 
 
 def work(call: Call) -> int:
-    """Claims a job, runs COMMAND, and reports how that has ended."""
+    """`job claim -- COMMAND`: claims a job, runs COMMAND, and reports its outcome. `job work` is `work_on_machine`."""
     name, waiting = call.key("--queue", "jobs"), f"waiting for a job of {call.text('--queue', 'jobs')}"
     with (
         StopSignals(call.verb) as signals,
@@ -373,7 +381,8 @@ def work(call: Call) -> int:
         if not outcome.stopped_by:
             jobs._expect_back(held.id, held.token)
         try:
-            # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
+            # The exit code does not show whether this process was asked to stop: a stopped training may exit with 0,
+            # and a command that runs `kill 0` exits with 143.
             if outcome.stopped_by:
                 held.nack()
                 say_given_back(call, f"job {held.id}", outcome)
@@ -395,14 +404,14 @@ def work(call: Call) -> int:
 
 
 def reporting_jobs(call: Call) -> Jobs:
-    """The queue, for the report that ends a claim."""
+    """Opens the queue for a report that ends a claim, and notes that the shell worker is expected back."""
     jobs = jobs_of(call)
     jobs._expect_back(*id_and_token(call))
     return jobs
 
 
 def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
-    """Returns how COMMAND has ended, and what it has written to its result file."""
+    """Runs COMMAND, and returns its outcome and what it has written to its result file."""
     with (
         data_variables("RAFTKV_JOB", bytes_of(held.job.payload)) as variables,
         tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder,
@@ -456,7 +465,7 @@ def nack(call: Call) -> None:
 
 
 def change(call: Call) -> int:
-    """cancel, release, retry or remove: one job, or all that the options choose. Exit code 3 if there is none."""
+    """cancel, unblock, retry or remove: one job, or all that the options select. Exit code 3 if there is none."""
     action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--sweep", "--owner"} & call.options.keys()
     if bool(chosen_by) == ("ID" in call.arguments):
         raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")
@@ -547,7 +556,8 @@ ACTIONS = {
             *("--sweep", "--needs-label", "--follows-label", "--max-failures"),
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
             *("--cron", "--zone", "--missed"),
-            *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
+            *("--delay", "--retry-delay", "--after", "--pause"),
+            *("--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
             *("--tenant", "--class"),
             *("--directory", "--env"),
         ),
@@ -571,7 +581,7 @@ ACTIONS = {
     "nack": Action(nack, ("ID", "TOKEN"), options=("--delay",)),
     **{
         name: Action(change, (), ("ID",), options=("--state", "--label", "--sweep", "--owner"))
-        for name in ("cancel", "release", "retry", "remove")
+        for name in ("cancel", "unblock", "retry", "remove", "release")  # release is the older name of unblock
     },
     "prioritize": Action(prioritize, ("ID", "PRIORITY")),
     "pause": Action(pause),
@@ -607,8 +617,9 @@ VERB = Verb(
     arguments=(
         Argument(
             "ACTION",
-            "submit, list, show, work, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, "
-            "prioritize, watch, wait, pause, resume, workers, drain or reinstate",
+            "submit, list, show, work, claim, heartbeat, complete, fail, nack, cancel, unblock, retry, remove, "
+            "prioritize, watch, wait, pause, resume, workers, drain or reinstate "
+            "(release is the older name of unblock)",
         ),
         Argument(
             "NAME",
@@ -658,7 +669,8 @@ VERB = Verb(
         Option("--lines", "submit: submit a job for each line of standard input; --id ID names them ID.1, ID.2 ..."),
         Option(
             "--label",
-            "submit: labels of the job; list, cancel, release, retry, remove, wait: all jobs with these labels",
+            "submit: labels of the job; list, cancel, unblock, release, retry, remove, wait: "
+            "all jobs with these labels",
             "NAME=VALUE,...",
         ),
         Option(
@@ -694,11 +706,20 @@ VERB = Verb(
             convert=short_name,
         ),
         Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=short_name),
-        Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=short_name),
+        Option(
+            "--owner",
+            "list, cancel, unblock, release, retry, remove: all jobs of this owner",
+            "NAME",
+            convert=short_name,
+        ),
         Option("--reason", "drain: why; `workers` and the console show it", "TEXT"),
         Option("--force", "drain: also a machine that no queue knows, as one that is down"),
-        Option("--hold", "submit: keep the job on hold until `release ID`"),
-        duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
+        Option("--hold", "submit: keep the job on hold until `unblock ID`"),
+        duration_option(
+            "--delay",
+            "submit: queue the job after this time, as 90, 10m, 2h or 7d; nack: let the job wait so long "
+            "(default: none)",
+        ),
         Option(
             "--at",
             "submit: queue the job at this local time, as 23:30 (the next one) or 2030-12-31T23:30",
@@ -720,7 +741,7 @@ VERB = Verb(
         Option("--needs", "submit: queue the job when these jobs have succeeded", "ID,..."),
         Option("--follows", "submit: queue the job when these jobs have ended, also without success", "ID,..."),
         duration_option(
-            "--pause", "submit: time between a failed attempt and the next one, doubled each time (default: none)"
+            "--retry-delay", "submit: time between a failed attempt and the next one, doubled each time (default: none)"
         ),
         duration_option(
             "--keep", "submit: remove the job so long after it has succeeded or was cancelled (default: never)"
@@ -728,12 +749,11 @@ VERB = Verb(
         duration_option(
             "--keep-failed", "submit: remove the job so long after it has failed or timed out (default: never)"
         ),
-        duration_option("--delay", "nack: let the job wait so long (default: none)"),
         Option("--link", "heartbeat: where to see more, such as the URL of a log; `list` and `watch` show it", "URL"),
         Option("--limit", "list: print only so many jobs, the oldest", "NUMBER", convert=integer_at_least(1)),
         Option(
             "--state",
-            "list, cancel, release, retry, remove: all jobs in this state",
+            "list, cancel, unblock, release, retry, remove: all jobs in this state",
             "STATE",
             convert=OneOf(*STATES),
         ),
@@ -763,13 +783,15 @@ VERB = Verb(
         duration_option("--idle-timeout", "work: end when no job has run for so long (default: never)"),
         LEFTOVERS.of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
+        duration_option("--after", "submit: the older name of --delay"),
+        duration_option("--pause", "submit: the older name of --retry-delay"),
     ),
     examples=(
         ("raftkv job submit 'train --config a.yaml' --attempts 5 --run-limit 3600", "prints the id of the job"),
         ("raftkv job submit -- train --name 'my run'", "a command line, without further quotes"),
         ("raftkv job work --queue train,eval --logs /var/log/jobs", "runs jobs on this machine until it is stopped"),
         ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
-        ("raftkv job submit merge --needs a,b,c --pause 1m", "runs when a, b and c have succeeded"),
+        ("raftkv job submit merge --needs a,b,c --retry-delay 1m", "runs when a, b and c have succeeded"),
         ("raftkv job submit train --resources gpu=a100 --run-limit 2h --retry-timed-out", "for workers that have one"),
         ("raftkv job submit --sweep lr commands.txt --max-failures 10", "a job for each line"),
         ("raftkv job wait --sweep lr", "shows the progress; exit code 0 if all have succeeded"),
