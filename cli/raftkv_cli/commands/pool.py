@@ -264,7 +264,7 @@ def time_limit(call: Call, grant: Grant) -> TimeLimit:
     except RaftKVError:
         pools = []  # reading a pool can need more permissions than using it
     run_seconds = min(filter(None, [call.seconds("--max-run"), *(pool["max_run"] for pool in pools)]), default=0.0)
-    if not run_seconds or any(pool["notice"] for pool in pools):
+    if not run_seconds or any(pool["grace"] for pool in pools):
         return TimeLimit(grant.preempted, lambda: with_margin(grant.ends_in or 0.0))
     grace_seconds = min(call.seconds("--grace", GRACE_SECONDS), run_seconds / 4)
     return TimeLimit(grant.preempted, lambda: with_margin(grace_seconds), run_seconds - grace_seconds)

@@ -135,11 +135,11 @@ class Pool(Blocking):
                 all other tenants. The default is 1.
             weight_max: With authentication, the highest `weight` that users other than the pool's administrators may
                 give a request. By default it is 0, but users with the right for all pools have no limit.
-            grace: The older name of `notice`.
+            grace: The older name of `notice`. It is ignored if that is given.
 
         Raises:
             PoolExists: A pool with this name exists.
-            InvalidRequest: A setting is invalid, or `notice` and `grace` differ.
+            InvalidRequest: A setting is invalid.
             Unsupported: A setting needs newer members.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
@@ -178,8 +178,7 @@ class Pool(Blocking):
             replace: If True, each given map replaces the old one, except that machines which are not named stay.
             **settings: The arguments of `create` to change. In `capacity`, `machines`, `classes`, `quotas` and
                 `tenant_weights`, only the named entries and resources change. None removes an entry, and an empty map
-                removes all classes, quotas or weights. If `notice` and its older name `grace` are both given, as in
-                edited settings from `info`, the one that differs from the pool's present value counts.
+                removes all classes, quotas or weights.
 
         Raises:
             PoolNotFound: The pool does not exist.

@@ -33,7 +33,6 @@ from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
     FencingTokenStale,
-    InvalidRequest,
     LeaseNotFound,
     LockLost,
     NotAcquired,
@@ -101,8 +100,8 @@ class PoolInfo(NamedTuple):
         used: The amount of each resource that is granted now.
         granted: The number of grants.
         waiting: The number of waiting requests.
-        settings: The settings as `create` and `set` take them, with times in seconds. The value of `notice` is also
-            there under its older name `grace`.
+        settings: The settings as `create` and `set` take them, with times in seconds. The value of `notice` is
+            stored, and listed here, under its older name `grace`.
     """
 
     name: str
@@ -244,10 +243,10 @@ def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name in _MILLISECONDS:
             found[f"{name}_ms"] = milliseconds(value, name)
-        elif name in ("notice", "grace"):  # the cluster stores the notice period under its older name
-            notice_ms = milliseconds(value, name)
-            if found.setdefault("grace_ms", notice_ms) != notice_ms:
-                raise InvalidRequest("grace is the older name of notice: give only one of them")
+        elif name == "notice":  # the cluster stores the notice period under its older name
+            found["grace_ms"] = milliseconds(value, name)
+        elif name == "grace":
+            found.setdefault("grace_ms", milliseconds(value, name))
         elif name in ("quotas", "machines"):
             found[name] = {each: None if amounts is None else dict(amounts) for each, amounts in value.items()}
         else:
@@ -274,8 +273,6 @@ def pool_info(row: Mapping[str, Any]) -> PoolInfo:
     settings = {
         name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in rest.items()
     }
-    if "grace" in settings:
-        settings["notice"] = settings["grace"]
     return PoolInfo(row["name"], row["capacity"], row["used"], row["granted"], row["waiting"], settings)
 
 
@@ -508,11 +505,11 @@ class AsyncPool(Remade):
                 all other tenants. The default is 1.
             weight_max: With authentication, the highest `weight` that users other than the pool's administrators may
                 give a request. By default it is 0, but users with the right for all pools have no limit.
-            grace: The older name of `notice`.
+            grace: The older name of `notice`. It is ignored if that is given.
 
         Raises:
             PoolExists: A pool with this name exists.
-            InvalidRequest: A setting is invalid, or `notice` and `grace` differ.
+            InvalidRequest: A setting is invalid.
             Unsupported: A setting needs newer members.
             RaftKVError: The cluster is unavailable, or has refused the call.
 
@@ -537,8 +534,7 @@ class AsyncPool(Remade):
             replace: If True, each given map replaces the old one, except that machines which are not named stay.
             **settings: The arguments of `create` to change. In `capacity`, `machines`, `classes`, `quotas` and
                 `tenant_weights`, only the named entries and resources change. None removes an entry, and an empty map
-                removes all classes, quotas or weights. If `notice` and its older name `grace` are both given, as in
-                edited settings from `info`, the one that differs from the pool's present value counts.
+                removes all classes, quotas or weights.
 
         Raises:
             PoolNotFound: The pool does not exist.
@@ -547,14 +543,6 @@ class AsyncPool(Remade):
             Unsupported: A setting needs newer members.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        notice, grace = settings.get("notice"), settings.get("grace")
-        if notice is not None and grace is not None and notice != grace:
-            # A program that edits the settings from `info` passes both names. The value that it has changed counts.
-            current = (await self.info()).settings["notice"]
-            if grace == current:
-                settings["grace"] = None
-            elif notice == current:
-                settings["notice"] = None
         await self._configure(settings_in_ms(settings), create=False, replace=replace)
 
     async def _configure(self, changes: dict[str, Any], *, create: bool, replace: bool) -> None:

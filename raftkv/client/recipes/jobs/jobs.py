@@ -465,8 +465,8 @@ class AsyncJobs(AsyncWorkQueue):
                 words. Other workers would ignore `directory` and `env`, so a job with either of them also asks for the
                 resource `raftkv.runs`, which `raftkv job work` has.
             env: Additional environment variables for that command. Everyone who can read the job sees them.
-            after: The older name of `delay`.
-            pause: The older name of `retry_delay`.
+            after: The older name of `delay`. It is ignored if that is given.
+            pause: The older name of `retry_delay`. It is ignored if that is given.
 
         Returns:
             The new job, or the existing one if the same job was submitted with this `job_id` before.

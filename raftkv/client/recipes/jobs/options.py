@@ -2,9 +2,9 @@
 
 import json
 import os
-from dataclasses import KW_ONLY, InitVar, dataclass, fields, replace
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
+from typing import Any, Final, Mapping, Sequence, TypeAlias
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import checked_priority
@@ -74,13 +74,11 @@ class NewJob:
             Other workers would ignore `directory` and `env`, so a job with either of them also asks for the resource
             `raftkv.runs`, which `raftkv job work` has.
         env: Additional environment variables for that command. Everyone who can read the job sees them.
-        after: The older name of `delay`.
-        pause: The older name of `retry_delay`.
-        _original: Set by `dataclasses.replace`. Programs do not pass it.
+        after: The older name of `delay`. It is ignored if that is given.
+        pause: The older name of `retry_delay`. It is ignored if that is given.
 
     Raises:
-        InvalidRequest: The payload is neither text nor a JSON value, `delay` or `retry_delay` is negative, or an option
-            has different values under its two names.
+        InvalidRequest: The payload is neither text nor a JSON value, `delay` or `retry_delay` is negative.
     """
 
     payload: str
@@ -112,11 +110,6 @@ class NewJob:
     priority_class: str = ""
     directory: str | os.PathLike[str] = ""
     env: Mapping[str, object] | None = None
-
-    if not TYPE_CHECKING:
-        # `dataclasses.replace` reads each field and InitVar from the old object and passes it to the constructor. So
-        # this one tells the constructor which values were copied, and which ones the caller has given.
-        _original: InitVar[object] = property(lambda self: self)
 
     def __init__(
         self,
@@ -151,18 +144,18 @@ class NewJob:
         env: Mapping[str, object] | None = None,
         after: float = 0.0,
         pause: float = 0.0,
-        _original: "NewJob | None" = None,
     ) -> None:
-        # The fields keep the older names, which pickles and the results of `dataclasses.asdict` have.
+        # The fields keep the older names, which pickles and `dataclasses.asdict` have. `dataclasses.replace` passes
+        # every field, so a new name has to take precedence over its older one.
         if delay is not None:
-            after = _under_new_name("delay", delay, "after", after, _original)
+            check_duration(after := delay, "delay")
         if retry_delay is not None:
-            pause = _under_new_name("retry_delay", retry_delay, "pause", pause, _original)
+            check_duration(pause := retry_delay, "retry_delay")
         arguments = locals()
         vars(self).update({name: arguments[name] for name in _FIELD_NAMES})  # the class is frozen
         self.__post_init__()
 
-    def __post_init__(self, *_: object) -> None:
+    def __post_init__(self) -> None:
         object.__setattr__(self, "payload", _payload_text(self.payload))
 
     @property
@@ -275,19 +268,6 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 def plain_job(job_id: str, payload: Payload) -> Job:
     """A faster `NewJob(payload).made(job_id)` for a job without options. The id must be valid."""
     return _checked_size(Job(job_id, _payload_text(payload)))
-
-
-def _under_new_name(name: str, seconds: float, old_name: str, old_seconds: float, original: NewJob | None) -> float:
-    """Check a duration that was given under its new name, and return it.
-
-    `original` is the job that `dataclasses.replace` is copying, if any. Raises InvalidRequest if the caller has also
-    given another value under the older name.
-    """
-    check_duration(seconds, name)
-    not_given = 0.0 if original is None else getattr(original, old_name)
-    if old_seconds not in (not_given, seconds):
-        raise InvalidRequest(f"{old_name} is the older name of {name}: give only one of them")
-    return seconds
 
 
 def _checked_name(name: object, what: str) -> str:

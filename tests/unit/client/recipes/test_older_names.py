@@ -2,7 +2,7 @@
 
 import json
 import pickle
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 
 import pytest
 
@@ -33,10 +33,20 @@ def test_a_new_job_takes_and_has_both_names(new, old):
 
 
 @NAMES
-def test_different_values_are_refused(kv, new, old):
-    for make in (NewJob, kv.jobs("j").submit, lambda _, **both: replace(NewJob("x", **{old: 5}), **both)):
-        with pytest.raises(InvalidRequest, match=f"{old} is the older name of {new}"):
-            make("x", **{new: 1, old: 2})
+def test_the_new_name_counts_if_both_are_given(new, old):
+    assert getattr(NewJob("x", **{new: 1, old: 2}), old) == 1
+
+
+def test_a_subclass_with_fields_of_its_own_still_works():
+    @dataclass(frozen=True)
+    class Ours(NewJob):
+        team: str = ""
+
+        def __post_init__(self):
+            super().__post_init__()
+
+    job = Ours({"model": 7}, after=5, team="speech")
+    assert (job.payload, job.delay, job.team) == ('{"model": 7}', 5, "speech")
 
 
 @pytest.mark.parametrize("name", ["delay", "after", "retry_delay", "pause"])
@@ -75,19 +85,13 @@ def test_unblock(kv, name):
 @pytest.mark.parametrize("name", ["notice", "grace"])
 def test_the_notice_of_a_pool(kv, name):
     pool = kv.pool("p")
-
-    def both():
-        return pool.info().settings["notice"], pool.info().settings["grace"]
-
     pool.create({"gpu": 1}, **{name: 60})
-    assert both() == (60, 60)
+    settings = pool.info().settings
+    assert settings["grace"] == 60
+    pool.set(**{"grace": settings["grace"]} | {name: 5})
+    assert pool.info().settings["grace"] == 5, "a program can edit the settings that it has read"
     pool.set(**{name: 0})
-    assert both() == (0, 0)
-    pool.set(**{each: pool.info().settings[each] for each in ("notice", "grace")} | {name: 5})
-    assert both() == (5, 5), "a program can edit the settings that it has read"
-    for call in (pool.set, kv.pool("other").create):
-        with pytest.raises(InvalidRequest, match="grace is the older name of notice"):
-            call(capacity={"gpu": 1}, notice=1, grace=2)
+    assert pool.info().settings["grace"] == 0
 
 
 @pytest.mark.parametrize("names", [("--delay", "--retry-delay", "unblock"), ("--after", "--pause", "release")])
