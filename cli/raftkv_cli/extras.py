@@ -36,4 +36,4 @@ def explaining_missing_packages(command: str) -> Iterator[None]:
 
 
 def missing_extra(command: str, *packages: str) -> MissingExtra:
-    return MissingExtra(f"{command} needs {', '.join(packages)}: pip install 'raftkv[server]'")
+    return MissingExtra(f"{command} needs {', '.join(packages)}: pip install '.[server]' in raftkv's clone")

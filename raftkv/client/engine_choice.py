@@ -101,4 +101,4 @@ def _needs_grpc() -> Iterator[None]:
     except ImportError as error:
         if (error.name or "").startswith("raftkv"):
             raise
-        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None
+        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install '.[etcd]' in raftkv's clone") from None

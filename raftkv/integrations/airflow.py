@@ -28,7 +28,7 @@ try:
     from airflow.sdk.exceptions import TaskDeferred
     from airflow.triggers.base import BaseTrigger, TriggerEvent
 except ImportError as error:
-    raise MissingExtra(f"this needs Airflow 3 ({error}): pip install 'raftkv[airflow]'") from None
+    raise MissingExtra(f"this needs Airflow 3 ({error}): pip install '.[airflow]' in raftkv's clone") from None
 
 TTL_S: Final = 60.0
 """Longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""

@@ -10,7 +10,7 @@ try:
     from dagster import ConfigurableResource, DagsterInvariantViolationError, OpExecutionContext, get_dagster_logger
     from pydantic import PrivateAttr
 except ImportError as error:
-    raise MissingExtra(f"this needs Dagster ({error}): pip install 'raftkv[dagster]'") from None
+    raise MissingExtra(f"this needs Dagster ({error}): pip install '.[dagster]' in raftkv's clone") from None
 
 
 class PoolResource(ConfigurableResource):

@@ -16,7 +16,7 @@ from raftkv.integrations.shared_client import shared_client
 try:
     from filelock import BaseFileLock
 except ImportError:
-    raise MissingExtra("raftkv.FileLock needs filelock: pip install 'raftkv[filelock]'") from None
+    raise MissingExtra("raftkv.FileLock needs filelock: pip install '.[filelock]' in raftkv's clone") from None
 
 CANCEL_CHECK_S = 1.0
 

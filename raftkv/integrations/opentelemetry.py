@@ -24,7 +24,7 @@ try:
     from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
-    raise MissingExtra("traces need opentelemetry-api: pip install 'raftkv[opentelemetry]'") from None
+    raise MissingExtra("traces need opentelemetry-api: pip install '.[opentelemetry]' in raftkv's clone") from None
 
 CALLS: Final = ((AsyncVerbs, Verbs), (AsyncWrites, Writes))
 WAITS: Final = (

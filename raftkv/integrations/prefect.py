@@ -18,7 +18,7 @@ try:
     from prefect.locking.protocol import LockManager as LockManagerProtocol
     from prefect.logging import get_logger, get_run_logger
 except ImportError as error:
-    raise MissingExtra(f"this needs Prefect 3 ({error}): pip install 'raftkv[prefect]'") from None
+    raise MissingExtra(f"this needs Prefect 3 ({error}): pip install '.[prefect]' in raftkv's clone") from None
 
 WAIT_S: Final = 60.0
 

@@ -230,6 +230,8 @@ def build_etcd_server(api: LocalApi, answer_budget: AnswerBudget) -> "EtcdServer
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("raftkv"):
             raise
-        log.warning("etcd's API is not served: %s is not installed; pip install 'raftkv[server]'", error.name)
+        log.warning(
+            "etcd's API is not served: %s is not installed; pip install '.[server]' in raftkv's clone", error.name
+        )
         return None
     return EtcdServer(api, CallCounts(KINDS), answer_budget)

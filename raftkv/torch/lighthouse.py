@@ -19,7 +19,7 @@ try:
     from raftkv.torch.lighthouse_calls import ClientConnection
     from raftkv.torch.lighthouse_host import JobHost
 except ModuleNotFoundError as error:
-    raise MissingExtra(f"a lighthouse needs {error.name}: pip install 'raftkv[torchft]'") from None
+    raise MissingExtra(f"a lighthouse needs {error.name}: pip install '.[torchft]' in raftkv's clone") from None
 
 HOST: Final = "127.0.0.1"
 

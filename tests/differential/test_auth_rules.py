@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
+grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 
 from raftkv.wire import passwords  # noqa: E402
 from tests.differential.auth_twin import AuthTwin  # noqa: E402

@@ -9,7 +9,7 @@ from typing import Any, Callable, Iterator
 
 import pytest
 
-grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
+grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 
 from raftkv.server.store import apply  # noqa: E402
 from raftkv.server.store.leases import leases  # noqa: E402

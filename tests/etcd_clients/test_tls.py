@@ -14,7 +14,7 @@ from .environments import LIBRARIES
 from .etcdctl import Etcdctl
 from .servers import Servers, make_guarded
 
-trustme = pytest.importorskip("trustme", reason="trustme is not installed: pip install 'raftkv[dev]'")
+trustme = pytest.importorskip("trustme", reason="trustme is not installed: make setup")
 
 pytestmark = pytest.mark.integration
 

@@ -23,7 +23,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 
-grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
+grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 
 from raftkv.server.protocols.etcd.server import Procedure  # noqa: E402
 from raftkv.server.protocols.etcd.services import GATEWAY, PROCEDURES  # noqa: E402

@@ -20,7 +20,7 @@ from raftkv.wire.etcd import lock_pb2 as lock
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.waiting import wait_until
 
-h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: pip install 'raftkv[dev]'")
+h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: make setup")
 
 pytestmark = pytest.mark.integration
 

@@ -21,7 +21,7 @@ def test_a_missing_package_costs_only_the_api_of_etcd(make_cluster, tmp_path, pa
     cluster = make_cluster(size=1, environment={"PYTHONPATH": path}).start()
     (node,) = cluster.nodes
     browser = Browser(node)
-    warning = f"etcd's API is not served: {named} is not installed; pip install 'raftkv[server]'"
+    warning = f"etcd's API is not served: {named} is not installed; pip install '.[server]' in raftkv's clone"
     node.daemon.wait_logged(warning)
     assert browser.ask("/v3/kv/range", {"key": "aw=="})[0] == 404
 

@@ -11,9 +11,9 @@ from typing import Any, Callable, Iterator
 
 import pytest
 
-grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
+grpc = pytest.importorskip("grpc", reason="grpcio is not installed: make setup")
 
-pytest.importorskip("h2", reason="h2 is not installed: pip install 'raftkv[dev]'")
+pytest.importorskip("h2", reason="h2 is not installed: make setup")
 
 from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
 from raftkv.wire.etcd.statuses import Status  # noqa: E402

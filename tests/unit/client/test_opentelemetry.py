@@ -83,4 +83,4 @@ def test_off_it_costs_nothing(cluster):
 def test_without_the_package():
     program = "import sys; sys.modules['opentelemetry'] = None; import raftkv.integrations.opentelemetry"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
-    assert ran.stderr.endswith("pip install 'raftkv[opentelemetry]'\n"), ran.stderr
+    assert ran.stderr.endswith("pip install '.[opentelemetry]' in raftkv's clone\n"), ran.stderr

@@ -11,5 +11,5 @@ from raftkv.errors import MissingExtra
 @pytest.mark.parametrize("name", ["airflow", "prefect", "dagster"])
 def test_the_error_names_the_extra(name, monkeypatch):
     monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(MissingExtra, match=rf"pip install 'raftkv\[{name}\]'"):
+    with pytest.raises(MissingExtra, match=rf"pip install '\.\[{name}\]'"):
         import_module(f"raftkv.integrations.{name}")

@@ -99,7 +99,7 @@ for make in (raftkv.Client, raftkv.connect):
         make("etcd://a:1")
     except raftkv.RaftKVError as error:
         assert error.code == "missing_extra", error
-        assert "pip install 'raftkv[etcd]'" in error.message, error
+        assert "pip install '.[etcd]' in raftkv's clone" in error.message, error
     else:
         raise SystemExit("made")
 """
