@@ -1,4 +1,4 @@
-"""Adapters that let programs written for other libraries use raftkv (docs/integrations.md).
+"""Adapters for Airflow, Celery, Dagster, filelock, OpenTelemetry and Prefect.
 
-Each has an extra of its own.
+Each adapter needs its library, which the extra of the same name installs.
 """

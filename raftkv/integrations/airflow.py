@@ -2,7 +2,7 @@
 
 A request belongs to a shared lease, so any process that knows the two ids can continue it: another triggerer, and then
 the worker. Nobody renews the lease between the trigger's event and the start of the task, so its TTL is the time for
-this hand-over. Whatever fails, and whatever a user does to the task, the grant ends one TTL later at the latest.
+this hand-over. After any failure, and whatever a user does to the task, the grant ends within one TTL.
 """
 
 import asyncio
@@ -31,14 +31,14 @@ except ImportError as error:
     raise MissingExtra(f"this needs Airflow 3 ({error}): pip install 'raftkv[airflow]'") from None
 
 TTL_S: Final = 60.0
-"""Longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""
+"""The default TTL: longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""
 DEFERRED_S_MIN: Final = 10.0
-"""A worker can take 5 s to report that it has deferred a task.
+"""The shortest time for which a task stays deferred.
 
-If the task runs again by then, the scheduler fails it.
+A worker can take 5 s to report that it has deferred a task. If the task runs again before that, the scheduler fails it.
 """
 HANDOVERS_MAX: Final = 6
-"""Each one has twice the time of the one before."""
+"""How many hand-overs from the trigger to a worker a task may miss. Each attempt doubles the TTL."""
 OPTIONS: Final = ("also", "avoid", "tenant", "priority_class", "weight", "staleness", "max_wait", "max_run", "ttl")
 LOST_CHECK_S: Final = 1.0
 
@@ -48,10 +48,19 @@ class _GrantLost(SystemExit):
 
 
 class GrantTrigger(BaseTrigger):
-    """Fires when the request is granted, or with an `error` when the cluster has ended or refused it."""
+    """The trigger in which a deferred task waits for its grant. `PoolMixin` creates it.
+
+    It fires with an empty event when the request is granted, or with an `error` when the cluster has ended or refused
+    the request. It keeps waiting through outages, and fires after 10 seconds at the earliest.
+
+    Args:
+        pool: The name of the pool.
+        arguments: The arguments of `Pool.acquire`, including a `request_id`.
+        lease_id: The id of the request's lease, which the triggerer and then the worker renew.
+        ttl: The TTL of that lease, in seconds. The worker has this long to start the task.
+    """
 
     def __init__(self, pool: str, arguments: dict[str, Any], lease_id: int, ttl: float) -> None:
-        """`arguments` are those of `acquire`, with a `request_id`."""
         super().__init__()
         self.pool, self.arguments, self.lease_id, self.ttl = pool, arguments, lease_id, ttl
 
@@ -65,9 +74,9 @@ class GrantTrigger(BaseTrigger):
         tasks: list[asyncio.Task[Any]] = []
         try:
             async with raftkv.connect() as kv:
-                kv._kv_engine.cluster_view.was_reached = (
-                    True  # by the worker, so a new triggerer waits in an outage, too
-                )
+                # The worker has already reached the cluster. So a new triggerer treats a failure to connect as an
+                # outage, and waits.
+                kv._kv_engine.cluster_view.was_reached = True
                 request_id = self.arguments["request_id"]
                 tasks.append(asyncio.create_task(report(kv, self.pool, request_id, self.log.info)))
                 wait = partial(self._wait, kv, tasks, earliest_at)
@@ -75,8 +84,8 @@ class GrantTrigger(BaseTrigger):
         except RaftKVError as error:
             event["error"] = str(error)
         finally:
-            # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it is
-            # cancelled only after the client is closed.
+            # A cancelled `acquire` withdraws its request, but the next triggerer must find the request at its place in
+            # the queue. So `acquire` is cancelled only after the client is closed.
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -89,31 +98,48 @@ class GrantTrigger(BaseTrigger):
                 async with kv.lease(self.ttl, shared_id=self.lease_id) as lease:
                     tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
                     await asyncio.shield(tasks[-1])
-                    await asyncio.sleep(earliest_at - monotonic())  # here, where the lease is renewed
+                    await asyncio.sleep(earliest_at - monotonic())  # inside the block, so that the lease is renewed
                     return
 
     async def on_kill(self) -> None:
-        """A user has cleared the task, or set its state."""
-        # Only a request that waits: a second triggerer may have handed a granted one to the worker already.
+        """Withdraw the request. Airflow calls this when a user has cleared the task, or set its state."""
+        # This ends only a waiting request: a second triggerer may have handed a granted one to the worker already.
         with suppress(RaftKVError):
             async with raftkv.connect() as kv:
                 await kv.pool(self.pool).release(self.arguments["request_id"])
 
 
 class PoolMixin(BaseOperator):
-    """Makes another operator run with a grant: `class GpuBash(PoolMixin, BashOperator)`.
+    """Makes an operator run with a grant of a raftkv pool. Put it first among the base classes.
 
-    `raftkv_pool`: the name of the pool. `demand`: the amounts. `pool_options`: other arguments of `Pool.acquire`, out
-    of OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`, and
-    commands find it in RAFTKV_GRANT_ID, RAFTKV_GRANT_KEY, RAFTKV_GRANT_TOKEN and RAFTKV_GRANT_MACHINE.
+    If the pool is busy, the task defers and waits in the triggerer, so it takes no worker slot. While it runs, the
+    grant is `context["grant"]`, and commands find it in RAFTKV_GRANT_ID, RAFTKV_GRANT_KEY, RAFTKV_GRANT_TOKEN and
+    RAFTKV_GRANT_MACHINE. The three arguments of this class can be templates, or results of other tasks.
 
-    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, an exception that is
-    no `Exception` stops the task, and it fails with LockLost. The other operator must not defer itself.
+    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, a `SystemExit` stops
+    the task, and the task fails with LockLost. The other operator must not defer itself.
+
+    Args:
+        raftkv_pool: The name of the pool.
+        demand: The amount of each resource, such as `{"gpu": 2}`.
+        pool_options: Further arguments of `Pool.acquire`, out of `also`, `avoid`, `tenant`, `priority_class`, `weight`,
+            `staleness`, `max_wait`, `max_run` and `ttl`. Here `ttl` is 60 seconds by default, and is also the time that
+            a worker has to start the task after the grant.
+        **arguments: The arguments of the other operator.
+
+    Examples:
+        ```python
+        class GpuBash(PoolMixin, BashOperator):
+            pass
+
+
+        GpuBash(task_id="train", raftkv_pool="gpu", demand={"gpu": 2}, bash_command="./train")
+        ```
     """
 
     template_fields: Sequence[str] = ("raftkv_pool", "demand", "pool_options")
     _grant: raftkv.Grant | None = None
-    """While the task runs."""
+    """The grant, while the task runs."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -148,14 +174,14 @@ class PoolMixin(BaseOperator):
         return self._run_or_defer(context, *ids, handovers=handovers)
 
     def _new_request(self, context: Any) -> tuple[str, int]:
-        """The ids of a request and of its lease."""
+        """Make new ids for a request and for its lease."""
         names = ["airflow", self.dag_id, self.task_id]
         if (instance := context.get("ti")) is not None:
             names += [instance.run_id, *([] if instance.map_index in (None, -1) else [str(instance.map_index)])]
         return new_request_id(*names), 1 + secrets.randbits(62)
 
     def _arguments(self) -> tuple[dict[str, Any], float]:
-        """Those of `acquire`, and the TTL. Raises InvalidRequest."""
+        """Return the arguments for `acquire`, and the TTL in seconds. Raises InvalidRequest."""
         options = dict(self.pool_options or {})
         if unknown := sorted(options.keys() - OPTIONS):
             raise InvalidRequest(f"pool_options can have {', '.join(OPTIONS)}, not {', '.join(unknown)}")
@@ -168,7 +194,8 @@ class PoolMixin(BaseOperator):
         arguments, ttl_s = self._arguments()
         with raftkv.Client() as kv, kv.lease(ttl_s, shared_id=lease_id) as lease:
             try:
-                # The grant that the trigger has got. Without one, a new request, for the case that the pool is free.
+                # This returns the grant that the trigger has obtained. If there is none, it makes a new request, which
+                # succeeds if the pool is free.
                 grant = kv.pool(self.raftkv_pool).acquire(**arguments, timeout=0, lease=lease, request_id=request_id)
             except NotAcquired:
                 pass
@@ -191,7 +218,8 @@ class PoolMixin(BaseOperator):
         variables = {"ID": grant.id, "KEY": os.fsdecode(grant.key), "TOKEN": grant.token, "MACHINE": grant.machine}
         with grant:
             try:
-                # Templates are rendered before the grant exists. The task has this process to itself.
+                # Templates are rendered before the grant exists, so it is passed in variables. That is safe, because
+                # the task has this process to itself.
                 os.environ.update({f"RAFTKV_GRANT_{name}": str(value) for name, value in variables.items()})
                 context["grant"] = self._grant = grant
                 self.log.info("%s is granted, with token %d", grant.id, grant.token)
@@ -213,14 +241,14 @@ class PoolMixin(BaseOperator):
             os.kill(os.getpid(), signal.SIGTERM)  # Airflow's handler calls `on_kill` in the thread of the task
 
     def on_kill(self) -> None:
-        """Ends the task by an exception.
+        """Stop the task with an exception, so that it releases its grant.
 
-        Airflow would kill its process, which leaves the grant until its lease ends.
+        Otherwise Airflow would kill the process, and the grant would stay until its lease expires.
         """
         grant, self._grant = self._grant, None
         try:
             super().on_kill()
-        finally:  # the task could catch an error of that, and go on
+        finally:  # the task could catch an error of the operator's `on_kill`, and go on
             if grant is not None and grant.lost.is_set():
                 raise _GrantLost(f"grant {grant.id!r} was lost")
             if grant is not None:
@@ -228,7 +256,7 @@ class PoolMixin(BaseOperator):
 
 
 def _numbers(value: Any) -> Any:
-    """The same number, or mapping of numbers. A template gives text. Raises InvalidRequest."""
+    """Convert text, which a template produces, to a number; in a mapping, convert each value. Raises InvalidRequest."""
     if isinstance(value, Mapping):
         return {name: _numbers(each) for name, each in value.items()}
     if not isinstance(value, str):
@@ -240,7 +268,16 @@ def _numbers(value: Any) -> Any:
 
 
 class PoolOperator(PoolMixin, PythonOperator):
-    """A PythonOperator with the arguments of PoolMixin. A callable with the parameter `grant` gets the grant."""
+    """A PythonOperator that runs with a grant of a raftkv pool.
+
+    It takes the arguments of `PoolMixin` (`raftkv_pool`, `demand`, `pool_options`) and those of PythonOperator. A
+    callable that has a parameter `grant` receives the grant.
+
+    Examples:
+        ```python
+        PoolOperator(task_id="train", raftkv_pool="gpu", demand={"gpu": 2}, python_callable=train)
+        ```
+    """
 
 
 class _DecoratedPoolOperator(PoolMixin, DecoratedOperator, PythonOperator):
@@ -254,9 +291,25 @@ class _DecoratedPoolOperator(PoolMixin, DecoratedOperator, PythonOperator):
 def pool_task(
     raftkv_pool: str, demand: Mapping[str, int], pool_options: Mapping[str, Any] | None = None, **arguments: Any
 ) -> Callable[[Callable[..., Any]], Any]:
-    """As Airflow's `@task(**arguments)`, with the arguments of PoolMixin.
+    """Decorate a function as Airflow's `@task` does, and run it with a grant of a raftkv pool.
 
-    A function with `grant=None` gets the grant.
+    A function that has the parameter `grant=None` receives the grant. The task waits and fails as with `PoolMixin`.
+
+    Args:
+        raftkv_pool: The name of the pool.
+        demand: The amount of each resource, such as `{"gpu": 2}`.
+        pool_options: Further arguments of `Pool.acquire`, as for `PoolMixin`. None uses the defaults.
+        **arguments: The arguments of `@task`.
+
+    Returns:
+        The decorator.
+
+    Examples:
+        ```python
+        @pool_task("gpu", {"gpu": 2})
+        def train(grant=None):
+            print(grant.machine)
+        ```
     """
     decorator: Callable[[Callable[..., Any]], Any] = task_decorator_factory(
         decorated_operator_class=_DecoratedPoolOperator,

@@ -14,9 +14,26 @@ except ImportError as error:
 
 
 class PoolResource(ConfigurableResource):
-    """A pool of raftkv, by its `name`.
+    """A raftkv pool as a Dagster resource.
 
-    The other fields are defaults for `acquire`, which a run's configuration can set.
+    The fields other than `name` are defaults for `acquire`. A run's configuration can set them.
+
+    Attributes:
+        name: The name of the pool.
+        tenant: The tenant of the requests, as in `Pool.acquire`.
+        priority_class: The priority class of the requests, as in `Pool.acquire`.
+        weight: The points that are added to the weight of each request.
+
+    Examples:
+        ```python
+        @asset
+        def model(gpu: PoolResource):
+            with gpu.acquire({"gpu": 2}) as grant:
+                train(grant.machine)
+
+
+        defs = Definitions(assets=[model], resources={"gpu": PoolResource(name="gpu")})
+        ```
     """
 
     name: str
@@ -27,9 +44,16 @@ class PoolResource(ConfigurableResource):
     _made: WeakSet[PoolBlocks] = PrivateAttr(default_factory=WeakSet)
 
     def acquire(self, demand: Mapping[str, int], **options: Any) -> PoolBlocks:
-        """`with gpu.acquire({"gpu": 2}) as grant:`, or `async with`, waits for a grant and holds it during the block.
+        """Make a context manager that waits for a grant, and holds it during a `with` or `async with` block.
 
-        The options, the grant and the errors are those of `Pool.acquire`. The log of the step says why it waits.
+        The log of the step says why it waits. The block raises the errors of `Pool.acquire`.
+
+        Args:
+            demand: The amount of each resource, such as `{"gpu": 2}`.
+            **options: Further arguments of `Pool.acquire`. They override the fields of this resource.
+
+        Returns:
+            The context manager, which gives the grant to its block.
         """
         defaults = {"tenant": self.tenant, "priority_class": self.priority_class, "weight": self.weight}
         blocks = PoolBlocks(self.name, demand, defaults | options, _owner_and_log)
@@ -37,7 +61,10 @@ class PoolResource(ConfigurableResource):
         return blocks
 
     def teardown_after_execution(self, context: Any) -> None:
-        """Dagster does not close the generator of a step whose output it has refused, so its block would never end."""
+        """Release the grants of `with` blocks that are still open. Dagster calls this.
+
+        Dagster does not close the generator of a step whose output it has refused, so such a block would never end.
+        """
         for blocks in list(self._made):
             blocks._abandon()
 

@@ -1,7 +1,7 @@
 """FileLock: the interface of the package filelock, for a lock that the cluster holds instead of the file system.
 
-Reentrancy, timeouts and threads are those of filelock's base class. It calls `_acquire` and `_release` while it keeps
-other threads from forking, so these must not wait for other owners; `_check_give_up` does.
+Reentrancy, timeouts and threads are handled by filelock's base class. That class keeps other threads from forking while
+it calls `_acquire` and `_release`, so these two must not wait for other owners. `_check_give_up` waits instead.
 """
 
 import os
@@ -22,7 +22,7 @@ CANCEL_CHECK_S = 1.0
 
 
 def lock_name(path: str) -> bytes:
-    """The name of a file's lock in the cluster: its real path, or that below the folder RAFTKV_FILELOCK_ROOT."""
+    """The name of a file's lock in the cluster: its real path, relative to RAFTKV_FILELOCK_ROOT if it is below that."""
     path, root = os.path.realpath(path), os.environ.get("RAFTKV_FILELOCK_ROOT")
     if root:
         below = os.path.relpath(path, os.path.realpath(root))
@@ -31,22 +31,39 @@ def lock_name(path: str) -> bytes:
 
 
 class FileLock(BaseFileLock):
-    """A lock for code that takes one of the package filelock: safe on every file system, because it never uses the
-    file.
+    """A replacement for `filelock.FileLock` whose lock is held in the cluster.
+
+    It never touches the file, so it is safe on every file system. The lock is named by the file's real path, or by its
+    path below the folder RAFTKV_FILELOCK_ROOT. The cluster is the one that RAFTKV_ENDPOINTS and the related variables
+    name.
 
     The arguments are those of `filelock.FileLock`. Waiters are served in order, so `poll_interval` has no effect. If
-    the lock was lost, the last `release` and the end of the `with` block raise LockLost.
+    `acquire` gives up during an outage, it raises the RaftKVError instead of `filelock.Timeout`. If the lock was lost,
+    the last `release` and the end of the `with` block raise LockLost.
+
+    Attributes:
+        ttl: The seconds until the lock is free if its holder fails. Set it before acquiring, on the class or on one
+            object.
+
+    Examples:
+        ```python
+        with raftkv.FileLock("/shared/model.lock", timeout=60):
+            download_model()
+        ```
     """
 
     ttl: float = 10.0
-    """Seconds until the lock is free if its holder fails. Set it before acquiring, here or for one object."""
 
     _on_acquired_supported = False
     _lifetime_unsupported_reason = "its holder renews it, and `ttl` sets when it ends without one"
 
     @property
     def hold(self) -> raftkv.Lock:
-        """What this thread holds, with the `lost`, `valid_for`, `token` and `guard()` of `kv.lock`. Raises NotHeld."""
+        """The `raftkv.Lock` that this thread holds, for its `lost`, `valid_for`, `token` and `guard()`.
+
+        Raises:
+            NotHeld: This object does not hold the lock.
+        """
         if not self.is_locked:
             raise NotHeld(f"{self.lock_file!r} is not locked by this object")
         state: Any = self._hold_state()
@@ -68,7 +85,8 @@ class FileLock(BaseFileLock):
             state.raftkv_error = error  # only `_check_give_up` knows how long the caller waits
             return
         state.raftkv_lock = lock
-        # The base class knows a held lock by its descriptor. This one does not exist, so a forked child closes nothing.
+        # The base class recognizes a held lock by its file descriptor. Descriptor -1 does not exist, so a forked child
+        # closes nothing.
         self._mark_descriptor_owned(-1, (0, 0))
 
     def _acquire(self) -> None:
@@ -88,7 +106,7 @@ class FileLock(BaseFileLock):
         return False
 
     def _poll_delay(self, poll_interval: float, attempt: int) -> float:
-        return 0.0  # it has waited
+        return 0.0  # `_check_give_up` has waited already
 
     def _raise_if_hold_unusable(self) -> None:
         super()._raise_if_hold_unusable()
@@ -96,5 +114,5 @@ class FileLock(BaseFileLock):
 
     def _release(self) -> None:
         lock = self.hold
-        self._mark_descriptor_released()  # first, as a lock whose release fails is not renewed any more
+        self._mark_descriptor_released()  # first, because a lock whose release fails is no longer renewed
         lock.release()

@@ -1,8 +1,8 @@
 """Spans of OpenTelemetry for calls, retries and waiting, and for jobs, which continue the trace of their submitter.
 
-`instrument` wraps public methods of the clients and recipes, so a program without it pays nothing. The blocking recipes
-run the asyncio ones, so those are enough. Transactions, retries and work in the background are reported through
-client/sansio/tracing.py. Spans have no keys, values or messages: these may be confidential.
+`instrument` wraps public methods of the clients and recipes, so a program that does not call it pays nothing. The
+blocking recipes run the asyncio recipes, so only the latter are wrapped. Transactions, retries and background work are
+reported through client/sansio/tracing.py. Spans have no keys, values or messages: these may be confidential.
 """
 
 from contextlib import contextmanager
@@ -43,13 +43,24 @@ WAITS: Final = (
 _headers: Final = TraceContextTextMapPropagator()
 _tracer: trace.Tracer = trace.NoOpTracer()
 _is_quiet: ContextVar[bool] = ContextVar("raftkv_is_quiet", default=False)
-"""Set within a call, which may consist of others, and in what watches a claim in the background."""
+"""Suppresses the spans of calls: within a call that makes other calls, and in the background task of a claim."""
 _jobs: dict[tuple[str, int], tuple[trace.Span, Token[context.Context]]] = {}
 """The spans of claimed jobs whose `with` block runs."""
 
 
 class RaftKVInstrumentor:
-    """`RaftKVInstrumentor().instrument()` switches the spans on, and so does the command `opentelemetry-instrument`."""
+    """Switches raftkv's OpenTelemetry spans on and off. The command `opentelemetry-instrument` uses it, too.
+
+    There are spans for calls, with their retries as events, for waiting in recipes such as locks and pools, and for
+    jobs, which continue the trace of their submitter. A span may have the name of a recipe or the id of a job, but no
+    keys, values or messages.
+
+    Examples:
+        ```python
+        RaftKVInstrumentor().instrument()
+        kv = raftkv.Client()
+        ```
+    """
 
     _replaced: ClassVar[list[tuple[Any, str, Any]]] = []
 
@@ -59,7 +70,12 @@ class RaftKVInstrumentor:
         return bool(self._replaced)
 
     def instrument(self, *, tracer_provider: trace.TracerProvider | None = None, **_: object) -> None:
-        """Make spans from now on, with `tracer_provider` or the global one. Call it before making clients."""
+        """Record spans from now on, in the whole process. Call this before making clients; a second call does nothing.
+
+        Args:
+            tracer_provider: The provider that gets the spans. None means the global provider.
+            **_: Further arguments from `opentelemetry-instrument`, which are ignored.
+        """
         global _tracer
         if self._replaced:
             return
@@ -78,7 +94,11 @@ class RaftKVInstrumentor:
         tracing.tracer = _Hooks()
 
     def uninstrument(self, **_: object) -> None:
-        """Make no more spans."""
+        """Stop recording spans, and restore the methods that `instrument` has wrapped.
+
+        Args:
+            **_: Further arguments from OpenTelemetry, which are ignored.
+        """
         tracing.tracer = None
         while self._replaced:
             owner, name, former = self._replaced.pop()
@@ -93,7 +113,7 @@ class RaftKVInstrumentor:
 def _end(span: trace.Span, error: BaseException | None) -> None:
     if error is not None:
         span.set_attribute("error.type", error.code if isinstance(error, RaftKVError) else type(error).__name__)
-        if not isinstance(error, NotAcquired):  # the end of a wait is no fault
+        if not isinstance(error, NotAcquired):  # a wait that gives up is not a failure
             span.set_status(trace.StatusCode.ERROR)
     span.end()
 
@@ -147,7 +167,8 @@ def _blocking_call(method: Any) -> Any:
 def _wait(method: Any) -> Any:
     @wraps(method)
     def traced(recipe: Any, *args: Any, **options: Any) -> Any:
-        waiting = method(recipe, *args, **options)  # at once, as the caller becomes the owner
+        # Called here and not in `wait`, because the calling task or thread becomes the owner.
+        waiting = method(recipe, *args, **options)
 
         async def wait() -> Any:
             kind = type(recipe).__name__.removeprefix("Async").lower()
@@ -186,6 +207,7 @@ def _made(method: Any) -> Any:
         job: raftkv.Job = method(new, job_id)
         headers: dict[str, str] = {}
         _headers.inject(headers)
+        # A recurring job outlives the trace of its submitter, so it gets no trace headers.
         return job if job.every or job.cron else replace(job, labels={**headers, **job.labels})
 
     return made

@@ -26,9 +26,23 @@ logger = get_logger("raftkv")
 
 
 class PoolGrant(PoolBlocks):
-    """`with PoolGrant("gpu", {"gpu": 2}, weight=10) as grant:`, or `async with`. Each block gets a grant of its own.
+    """A context manager that waits for a grant of a pool, and holds it during a `with` or `async with` block.
 
-    The options, the grant and the errors are those of `Pool.acquire`. The log of the run says why it waits.
+    Each block gets its own grant, so threads and tasks can share one object. The log of the run says why it waits. The
+    grant and the errors are those of `Pool.acquire`.
+
+    Args:
+        pool: The name of the pool.
+        demand: The amount of each resource, such as `{"gpu": 2}`.
+        **options: Further arguments of `Pool.acquire`.
+
+    Examples:
+        ```python
+        @task
+        def train():
+            with PoolGrant("gpu", {"gpu": 2}, weight=10) as grant:
+                print(grant.machine)
+        ```
     """
 
     def __init__(self, pool: str, demand: Mapping[str, int], **options: Any) -> None:
@@ -53,15 +67,24 @@ class _Held(NamedTuple):
 
 
 _held: dict[tuple[int, str, str], _Held] = {}
-"""By process, name and holder. Prefect copies and pickles managers, so they have no state."""
+"""The held locks, by process id, name and holder. Managers keep no state, because Prefect copies and pickles them."""
 
 
 @dataclass(frozen=True)
 class LockManager(LockManagerProtocol):
-    """Prefect's lock manager for `IsolationLevel.SERIALIZABLE`. The lock of a key is `kv.lock(prefix + key)`.
+    """A Prefect lock manager for `IsolationLevel.SERIALIZABLE`, whose locks are held in the cluster.
 
-    It lasts as long as its holder's process, and `ttl` seconds longer if that fails. Waiters are served in order. The
-    methods raise RaftKVError if the cluster does not answer.
+    A lock lasts until it is released, or until `ttl` seconds after its holder's process has failed. Waiters are served
+    in order. The methods are those of Prefect's protocol, and raise RaftKVError if the cluster does not answer.
+
+    Args:
+        prefix: The prefix of the locks' names. The lock of a key is `kv.lock(prefix + key)`.
+        ttl: The seconds until a lock is free if its holder's process fails.
+
+    Examples:
+        ```python
+        policy = INPUTS.configure(isolation_level=IsolationLevel.SERIALIZABLE, lock_manager=LockManager())
+        ```
     """
 
     prefix: str = "prefect/"
@@ -116,7 +139,7 @@ class LockManager(LockManagerProtocol):
             lock = kv.lock(name, ttl=self.ttl, owner=holder)
             if any(entry.owner == holder.encode() for entry in (await lock.queue())[:1]):
                 return True
-            await _release(name, holder)  # one that it has lost
+            await _release(name, holder)  # forget a lock that this holder has lost
             try:
                 await lock.acquire(timeout_s)
             except NotAcquired:
@@ -135,7 +158,7 @@ class LockManager(LockManagerProtocol):
 
 
 async def _release(name: str, holder: str) -> bool:
-    """Returns whether this process had the lock until now."""
+    """Release a lock of this process. Returns whether the process held it until now."""
     held = _held.pop((os.getpid(), name, holder), None)
     if held is None:
         return False
@@ -151,12 +174,15 @@ async def _release(name: str, holder: str) -> bool:
 
 async def _expire(name: str, holder: str, hold_s: float) -> None:
     await asyncio.sleep(hold_s)
-    with suppress(RaftKVError):  # then it ends with its lease
+    with suppress(RaftKVError):  # if the release fails, the lock ends with its lease
         await _release(name, holder)
 
 
 async def _wait_for_release(kv: raftkv.AsyncClient, name: str, timeout_s: float | None) -> bool:
-    """Only by the present holder: the next waiter has the lock in the same moment, so it may never be free."""
+    """Wait until the current holder has released the lock. Returns False after the timeout.
+
+    It does not wait for a free lock: the next waiter gets the lock in the same moment, so it may never be free.
+    """
     for entry in (await kv.lock(name).queue())[:1]:
         try:
             async with asyncio.timeout(timeout_s):

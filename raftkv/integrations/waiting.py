@@ -1,5 +1,6 @@
-"""How the tasks of Airflow, Prefect and Dagster wait for a pool and hold their grant: under a name that people know,
-and with the reason for the wait in their log.
+"""How the tasks of Airflow, Prefect and Dagster wait for a pool and hold their grant.
+
+The id of a request names its task, and the task's log says why the request waits.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from raftkv.errors import NotHeld, RaftKVError
 FIRST_REPORT_S: Final = 1.0
 REPORT_S: Final = 30.0
 AHEAD_PER_REPORT: Final = 20
-NAME_CHARS_MAX: Final = 119  # an id has 128
+NAME_CHARS_MAX: Final = 119  # a request id may have 128 characters, and the random suffix takes 9
 
 Log = Callable[[str], object]
 
@@ -35,7 +36,7 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
     reported, ahead = None, 0
     await clock.sleep_async(FIRST_REPORT_S)
     while True:
-        with suppress(RaftKVError):  # `acquire` raises what matters
+        with suppress(RaftKVError):  # errors that matter are raised by `acquire`
             request = await kv.pool(name).explain(request_id)
             ahead = request.ahead or 0
             if request.reason is not None and (request.reason, request.ahead) != reported:
@@ -51,10 +52,10 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
 
 
 class PoolBlocks(AbstractContextManager[raftkv.Grant]):
-    """Holds a grant of its own during each `with` or `async with` block. Threads and tasks can share it.
+    """A context manager that holds a separate grant during each `with` or `async with` block.
 
-    `options` are those of `Pool.acquire`. `describe` is called when a block begins: it returns the parts of the
-    request's id, and the log.
+    Threads and tasks can share it. `options` are those of `Pool.acquire`. `describe` is called when a block begins, and
+    returns the parts of the request's id and a function that logs.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class PoolBlocks(AbstractContextManager[raftkv.Grant]):
         self._open: list[tuple[object, Any]] = []  # the blocks with their threads or tasks, in order
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_open": []}  # a copy holds nothing
+        return {**vars(self), "_open": []}  # a pickled copy holds no grant
 
     def __enter__(self) -> raftkv.Grant:
         block = _hold(*self._request, *self._describe())
@@ -92,10 +93,11 @@ class PoolBlocks(AbstractContextManager[raftkv.Grant]):
             await block.__aexit__(*error)
 
     def _take_own(self) -> Any:
-        """The innermost block of this thread or task. None if it was abandoned."""
+        """Remove and return the innermost open block of this thread or task, or None if it was abandoned."""
         owner, all_open = _owner(), list(self._open)
         own = [each for each in all_open if each[0] is owner]
-        # A generator may be resumed by another thread or task than the one that has begun its block.
+        # A generator may be resumed by another thread or task than the one that began its block. That is unambiguous
+        # only if a single block is open.
         if not own and len(all_open) > 1:
             raise NotHeld("this block began in another thread or task: give it a grant object of its own")
         for each in (own or all_open)[-1:]:
@@ -104,10 +106,10 @@ class PoolBlocks(AbstractContextManager[raftkv.Grant]):
         return None
 
     def _abandon(self) -> None:
-        """Release the grants of `with` blocks that will never go on."""
+        """Release the grants of `with` blocks that will never be resumed."""
         for each in [each for each in self._open if hasattr(each[1], "__exit__")]:
             self._open.remove(each)
-            with suppress(RaftKVError):  # it was lost, or ends with its lease
+            with suppress(RaftKVError):  # the grant was lost, or ends with its lease
                 each[1].__exit__(None, None, None)
 
 

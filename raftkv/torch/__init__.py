@@ -1,8 +1,8 @@
-"""PyTorch on raftkv: a Store, the `raftkv://` init method, and the torchrun rendezvous backend (docs/torch.md).
+"""PyTorch on raftkv: a Store, the `raftkv://` init method, the torchrun backend, and a lighthouse for torchft.
 
-`import raftkv.torch` registers the init method; torchrun finds its backend by the entry point. Only the modules that
-need torch import it: the proxy (proxy.py), which speaks TCPStore's wire protocol, and the lighthouse for torchft work
-without it.
+`import raftkv.torch` registers the init method. torchrun finds its backend through an entry point, without an import.
+`RaftKVStore` and `rendezvous` need torch. `Proxy`, which speaks TCPStore's wire protocol, and `Lighthouse` work without
+it.
 """
 
 from typing import Any

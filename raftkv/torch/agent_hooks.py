@@ -1,4 +1,4 @@
-"""What torch's agent does not tell a rendezvous handler, or does not let it do.
+"""Patches for torch's agent, which withholds some facts from a rendezvous handler and lacks some behaviour.
 
 - An error while the agents assign ranks ends the agent, also if a node was lost just then and restarts are left.
 - `shutdown` is called after success and after failure alike, and not after a signal.
@@ -6,7 +6,7 @@
 - Workers that are stopped have 30 s to end, also if another group is about to start.
 - A spare that was never needed ends with an AttributeError (pytorch#194710).
 
-So some methods of the agent's class are wrapped. With a handler of another backend, they do what they did before.
+So some methods of the agent's class are wrapped. With a handler of another backend, they behave as before.
 """
 
 import signal
@@ -35,6 +35,7 @@ def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -
         raise
     finally:
         handler.leave()  # the workers have been stopped by now
+    # The result is None for a spare that was never needed.
     return RunResult(WorkerState.SUCCEEDED) if result is None else result
 
 
@@ -43,7 +44,7 @@ def _rendezvous(handler: RaftKVRendezvousHandler, agent: Any, rendezvous: Callab
 
 
 class _JoinAgain(Exception):
-    """Leads from the end of the agent's loop back to its start."""
+    """Raised by the exit barrier to restart the agent's loop, when this node has to run again with the others."""
 
 
 def _invoke_run(handler: RaftKVRendezvousHandler, agent: Any, invoke_run: Callable[[], Any]) -> Any:

@@ -48,25 +48,29 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
 
 
 def _start_grpc_for_forks() -> None:
-    """gRPC's fork handlers crash the child if a stream is open, as the agent's are when it forks its workers.
+    """Turn off gRPC's fork handlers. They crash the child if a stream is open when the agent forks its workers.
 
-    It reads this setting once. So the variable is removed again, and programs that the agent starts do not inherit it.
+    gRPC reads the variable only once, when it starts. So it is removed again, and the workers do not inherit it.
     """
     name = "GRPC_ENABLE_FORK_SUPPORT"
     if name in os.environ:
         return
     os.environ[name] = "0"
     try:
-        with suppress(ImportError):  # the client says what to install
+        with suppress(ImportError):  # the client reports later what to install
             import grpc
 
-            grpc.insecure_channel("127.0.0.1:0").close()  # without a call it does not connect
+            grpc.insecure_channel("127.0.0.1:0").close()  # starts gRPC; a channel connects only for a call
     finally:
         del os.environ[name]
 
 
 def _end_interrupted() -> None:
-    """An agent works in the thread in which it has joined. If that makes another one, the last one was interrupted."""
+    """Make the earlier handlers of this thread leave their runs.
+
+    An agent runs in the thread in which it joined. If that thread creates another handler, the earlier agent was
+    interrupted, as happens in a notebook.
+    """
     for handler in list(_handlers):
         if handler.thread is threading.current_thread():
             _handlers.discard(handler)
@@ -74,7 +78,7 @@ def _end_interrupted() -> None:
 
 
 def entry() -> Callable[[RendezvousParameters], RendezvousHandler]:
-    """The entry point, for installed metadata that names this module and not torchrun.py."""
+    """The entry point for installations whose package metadata names this module instead of torchrun.py."""
     return create
 
 

@@ -1,4 +1,4 @@
-"""torch's interface of a rendezvous, on an agent of recipes/rendezvous/torchrun/ in the client's background thread.
+"""torch's RendezvousHandler, on top of an Agent (recipes/rendezvous/torchrun/) in the client's background thread.
 
 The workers would use a TCPStore on the host of rank 0. In its place, the agents open listeners that serve a store in
 the cluster. The agent of rank 0 opens one for all workers, because scripts expect the host of rank 0 in MASTER_ADDR. If
@@ -46,7 +46,7 @@ _ADDRESS_KEY: Final = "raftkv/listener"
 
 T = TypeVar("T")
 
-logger = get_logger(f"torch.distributed.elastic.{NAME}")  # below torch's own, so that it has their handler and format
+logger = get_logger(f"torch.distributed.elastic.{NAME}")  # a child of torch's logger, to share its handler and format
 
 
 def log(line: str) -> None:
@@ -62,7 +62,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
 
         self.is_restartable = False
         self.thread: threading.Thread | None = None
-        """The one in which the agent works."""
+        """The thread in which torch's agent runs."""
         self._client = client
         self._conf = conf
         self._agent = client.start(make_agent).result()
@@ -70,7 +70,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._listener: Listener | None = None
         self._store: RaftKVStore | None = None
         self._has_workers = False
-        """torch's agent has started workers, and was not told to stop them."""
+        """Whether torch's agent has started workers, and has not been told to stop them."""
         self._has_left = False
         atexit.register(self.leave)
 
@@ -93,7 +93,10 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return info
 
     def in_a_whole_round(self, meet: Callable[[], T]) -> T:
-        """Repeat a meeting of the agents if its round breaks up before the workers start. That uses no restart."""
+        """Call `meet`, and repeat it if the round breaks up before the workers start.
+
+        This uses none of the restarts.
+        """
         deadline: Deadline | None = None
         while True:
             try:
@@ -110,7 +113,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
                     time.sleep(PAUSE_S)
 
     def _join(self) -> RendezvousInfo:
-        # torch's agent asks for a new round when the nodes have changed, and otherwise when its workers have failed.
+        # torch's agent asks for a new round in two cases. If `num_nodes_waiting` told it to, `_has_workers` is already
+        # false. Otherwise its workers have failed.
         has_failed, self._has_workers = self._has_workers, False
         self._close_stores()
         with self._as_torch_errors():
@@ -129,7 +133,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return RendezvousInfo(store, rank, size, RendezvousStoreInfo(address, port))
 
     def _find_listener(self, store: RaftKVStore) -> tuple[str, int]:
-        """That of rank 0, if it is shared and can be reached. Otherwise one of this node."""
+        """Return the address of rank 0's listener if it is shared and reachable. Otherwise open a local listener."""
         address, port = store.get(_ADDRESS_KEY).decode().split()
         if address != LOOPBACK:
             if (error := why_unreachable(address, int(port))) is None:
@@ -149,10 +153,10 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         return self._listener.port
 
     def num_nodes_waiting(self) -> int:
-        """1 if the workers have to stop for a new round, otherwise 0. It sends no request.
+        """Return 1 if the workers have to stop for a new round, otherwise 0. This sends no request.
 
-        torch's agent asks this all the time while its workers run, and an error ends them. They do not need the cluster
-        to go on, so there is none during an outage. Raises RendezvousClosedError if the run has ended.
+        torch's agent polls this while its workers run, and an error stops them. The workers can continue without the
+        cluster, so an outage raises no error. Raises RendezvousClosedError if the run has ended.
         """
         with self._as_torch_errors():
             self._agent.check()
@@ -171,21 +175,21 @@ class RaftKVRendezvousHandler(RendezvousHandler):
 
     @property
     def must_stop_now(self) -> bool:
-        """Whether the workers get no time to end by themselves."""
+        """Whether the workers must be killed at once, without time to exit by themselves."""
         return self._agent.must_stop_now
 
     def finish(self, timeout: float) -> bool:
-        """The workers have succeeded: wait for so many seconds at most until those of the other nodes have.
+        """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of the other nodes.
 
-        Returns False if they have to start again with the others. Raises RendezvousClosedError if the run has ended
-        without them.
+        Returns False if the workers have to start again with the other nodes. Raises RendezvousClosedError if the run
+        has ended without them.
         """
         self._has_workers = False
         with self._as_torch_errors():
             return self._call(lambda: self._agent.finish(timeout))
 
     def give_up(self) -> None:
-        """The workers have failed or could not start, and are not restarted."""
+        """Report that the workers have failed or could not start, and will not be restarted."""
         if self._agent.round is not None and self._has_workers:
             self._call(lambda: self._agent.give_up(self._conf.close_s))
 
@@ -202,7 +206,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             self._client.close()
 
     def shutdown(self) -> bool:
-        """Leave. An agent that is not torch's own does not say how its workers have ended: they count as finished."""
+        """Leave the run. An agent other than torch's own reports no outcome, so its workers count as finished."""
         try:
             if not self._has_left and self._agent.round is not None:
                 self._call(lambda: self._agent.finish(PAUSE_S))
@@ -220,7 +224,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             store.close()
 
     def _call(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Carry it out in the background thread. It is cancelled if a signal ends the wait."""
+        """Run the call in the background thread, and wait for it. It is cancelled if a signal interrupts the wait."""
 
         async def carry_out(kv: AsyncClient) -> T:
             return await call()

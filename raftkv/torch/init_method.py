@@ -19,17 +19,39 @@ from raftkv.torch.store import RaftKVStore
 from raftkv.torch.url import RendezvousTarget, read_url
 
 SCHEME: Final = "raftkv"
-UNKNOWN: Final = -1  # torch's word for a rank or a world size that was not given
+UNKNOWN: Final = -1  # torch's value for a rank or a world size that was not given
 _RPC_KEY: Final = re.compile(r"(rpc_prefix_\d+)/(names|addrs)/.+")
 
 
 def rendezvous(
     url: str, timeout: timedelta = default_pg_timeout, **unused: Any
 ) -> Iterator[tuple[RaftKVStore, int, int]]:
-    """Yield the store, the rank and the world size, as torch.distributed.rendezvous expects.
+    """Make the store for a `raftkv://` URL. torch calls this for `init_process_group` and `init_rpc`.
 
-    Raises ConfigError (a ValueError). The first call of the store waits for all ranks, and raises DistStoreError when
-    they do not come within `timeout`.
+    The first call of the store waits for all ranks, and raises DistStoreError if they do not arrive within `timeout`.
+
+    Args:
+        url: `raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT/RUN`. The options after `?` are `round` (by default
+            RAFTKV_ROUND, or 0), `rank` and `world_size` (by default RANK and WORLD_SIZE), `ttl` and `client_timeout`
+            (in seconds, by default 30), `cluster_name`, `tls`, `ca_file`, `cert_file` and `key_file`.
+        timeout: How long to wait for the other ranks. The default is that of torch's process groups.
+        **unused: Further arguments from torch, which are ignored.
+
+    Yields:
+        The store, the rank and the world size, once.
+
+    Raises:
+        ConfigError: The URL is invalid, or the rank or the world size is missing or out of range. This error is also a
+            ValueError.
+
+    Examples:
+        ```python
+        import torch.distributed as dist
+
+        import raftkv.torch  # registers raftkv://
+
+        dist.init_process_group("gloo", init_method="raftkv://a:2379,b:2379/run-7", rank=0, world_size=2)
+        ```
     """
     target = read_url(url, os.environ)
     rank, world_size = target.rank, target.world_size
@@ -41,7 +63,9 @@ def rendezvous(
     if not 0 <= rank < world_size:
         raise ConfigError(f"{without_login(url)}: rank {rank} is not below the world size, {world_size}")
     store = _MeetingStore(target, rank, world_size, timeout)
-    caller = sys._getframe(1).f_code.co_name  # any other caller than these two has the store, and can close it
+    # init_rpc and init_process_group hide the store from the program, so it is released for them. Any other caller gets
+    # the store, and can close it.
+    caller = sys._getframe(1).f_code.co_name
     if caller == "init_rpc":
         release_after_rpc(sys._getframe(1), store.release)
     try:
@@ -54,9 +78,9 @@ def rendezvous(
 
 
 class _MeetingStore(RaftKVStore):
-    """The ranks meet at the first call, within `timeout`. So this can be made before the cluster runs.
+    """A store whose ranks meet at its first call, so that it can be made before the cluster is running.
 
-    RPC sets a shorter timeout of the store before that, which is for its calls.
+    The meeting keeps its own `timeout`, because RPC shortens the store's timeout before the first call.
     """
 
     def __init__(self, target: RendezvousTarget, rank: int, world_size: int, timeout: timedelta) -> None:
@@ -66,16 +90,16 @@ class _MeetingStore(RaftKVStore):
         self._meeting_timeout_s = timeout.total_seconds()
         self._place = rank, world_size
         self._is_open = False
-        self._run_id = ""  # of the ranks' store, once they have met
-        self._token: int | None = None  # of the incarnation that `release` has left
+        self._run_id = ""  # the run id of the ranks' store, once they have met
+        self._token: int | None = None  # the token of the incarnation that `release` has left
         self._lock = threading.Lock()
         self._rpc_values: dict[str, bytes] = {}
 
     def get(self, key: str | bytes) -> bytes:
-        """As the store's method, but it reads the names and addresses of all RPC workers with the first one.
+        """Read a key. The first read of an RPC worker's name or address prefetches those of all workers.
 
-        Each worker of a group of fixed size writes its name once and reads all names, one by one; then the same with
-        the addresses. Other groups have no such names, and their addresses can change.
+        Each worker of a group of fixed size writes its name once and reads all names one by one, and then does the same
+        with the addresses. Other groups have no such names, and their addresses can change, so they are not cached.
         """
         if not isinstance(key, str):
             return super().get(key)
@@ -88,8 +112,9 @@ class _MeetingStore(RaftKVStore):
         return self._rpc_values.get(key) or super().get(key)
 
     def release(self) -> None:
-        """Give up the lease and the connections. A later call, such as one through `group.get_group_store()`, opens
-        them again.
+        """Stop renewing the lease, and close the connections.
+
+        A later call, such as one through `group.get_group_store()`, opens them again.
         """
         with self._lock:
             self._is_open = False

@@ -1,7 +1,7 @@
 """Finds out when torch has finished with the store of an init method.
 
-The program never gets that store, so it cannot close it, and torch tells a store in Python nothing when a process group
-is destroyed or RPC is shut down.
+The program never gets that store, so it cannot close it. And torch does not notify a store written in Python when a
+process group is destroyed or RPC is shut down.
 """
 
 import sys
@@ -22,17 +22,17 @@ def release_after_process_group(store: dist.Store, release: Callable[[], None]) 
     if getattr(wrapper, "_underlying_non_prefix_store", None) is not store:
         release()
         return
-    # torch references this object until the group is destroyed, and a program that goes on with the store does too.
+    # torch references the wrapper until the group is destroyed. A program that still uses the store references it, too.
     weakref.finalize(wrapper, _in_background, release).atexit = False
 
 
 def release_after_rpc(init_rpc: FrameType, release: Callable[[], None]) -> None:
     """Call `release` when this call of init_rpc, which is under way, has failed or its agent is shut down."""
     rpc, thread = sys.modules["torch.distributed.rpc"], threading.get_ident()
-    number = rpc._init_counter + 1  # this call is about to count itself
+    number = rpc._init_counter + 1  # init_rpc increments the counter after this point
 
     def wait() -> None:
-        # No object of Python ends with the agent.
+        # This has to poll, because no Python object is finalized when the RPC agent shuts down.
         while _is_running(init_rpc, thread) or (rpc._is_current_rpc_agent_set() and rpc._init_counter == number):
             time.sleep(RPC_POLL_S)
         release()
@@ -48,5 +48,5 @@ def _is_running(call: FrameType, thread: int) -> bool:
 
 
 def _in_background(call: Callable[[], None]) -> None:
-    """The garbage collector can run a finalizer in any thread, also in one of the client that `call` closes."""
+    """Run `call` in a new thread. A finalizer can run in any thread, even a thread of the client that `call` closes."""
     threading.Thread(target=call, name="raftkv-store-release", daemon=True).start()

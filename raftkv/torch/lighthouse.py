@@ -1,6 +1,6 @@
-"""A lighthouse for torchft without a single point of failure: one on each host, which meet in the cluster.
+"""A lighthouse for torchft without a single point of failure: each host runs one, and they agree through the cluster.
 
-This is the thread and the listener of one. What it does in the job is in lighthouse_host.py.
+This file has the thread and the listener of a lighthouse. Its part in the job is in lighthouse_host.py.
 """
 
 import asyncio
@@ -25,11 +25,40 @@ HOST: Final = "127.0.0.1"
 
 
 class Lighthouse:
-    """A lighthouse for the replicas on this host: `with Lighthouse("a:2379,b:2379", "job-7", 2) as lighthouse:`.
+    """A lighthouse for the torchft replicas on this host. It decides with those of other hosts who is in a quorum.
 
-    Start one on each host with the same `job`, and pass `address()` to torchft as TORCHFT_LIGHTHOUSE. The options are
-    those of torchft's LighthouseServer, and have to be the same on all hosts. Further arguments are those of
-    `raftkv.Client`. Raises InvalidRequest if the hosts of the job have other options.
+    Start one on each host with the same `job`, and pass `address()` to torchft as TORCHFT_LIGHTHOUSE. It runs in a
+    background thread, and listens only on the loopback interface. After an outage it rejoins the job, unless the job
+    has ended. The options have the names of torchft's LighthouseServer, and must be the same on all hosts.
+
+    Args:
+        endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
+        job: The id of the job, without a slash.
+        min_replicas: The smallest number of replicas in a quorum.
+        join_timeout_ms: How long a new quorum waits for replicas that send heartbeats but have not asked for it, in
+            milliseconds.
+        quorum_tick_ms: How often the rules for a quorum are checked while nothing changes, in milliseconds.
+        heartbeat_timeout_ms: The time without a heartbeat after which a replica or a host counts as lost, in
+            milliseconds. For a host it is at least 2 seconds.
+        port: The port to listen on. 0 chooses a free port.
+        **client: Further arguments of `raftkv.Client`.
+
+    Attributes:
+        lost: A `threading.Event` that is set when the lighthouse has stopped. It stops by itself when the job has
+            ended, or when other hosts of the job have different options.
+        error: Why the lighthouse has stopped by itself, or None.
+
+    Raises:
+        InvalidRequest: An option is not a positive integer, or other hosts of the job have different options.
+        OSError: The port cannot be opened.
+        RaftKVError: The cluster is unavailable, or has refused the call.
+
+    Examples:
+        ```python
+        with Lighthouse("a:2379,b:2379", "run-7", min_replicas=2) as lighthouse:
+            os.environ["TORCHFT_LIGHTHOUSE"] = lighthouse.address()
+            train()
+        ```
     """
 
     def __init__(
@@ -44,9 +73,7 @@ class Lighthouse:
         port: int = 0,
         **client: Any,
     ) -> None:
-        """`port` 0: a free one."""
         self.lost = threading.Event()
-        """Set when it has stopped by itself: the job has ended, or its hosts have other options. `error` says why."""
         self.error: Exception | None = None
         self._options = Options(min_replicas, join_timeout_ms, quorum_tick_ms, heartbeat_timeout_ms)
         for name, value in self._options._asdict().items():
@@ -67,17 +94,24 @@ class Lighthouse:
             raise
 
     def address(self) -> str:
-        """The value for TORCHFT_LIGHTHOUSE."""
+        """Return the address at which the replicas on this host reach the lighthouse.
+
+        Returns:
+            The value for TORCHFT_LIGHTHOUSE, such as `http://127.0.0.1:40123`.
+        """
         return f"http://{HOST}:{self._port}"
 
     def shutdown(self, *, succeeded: bool = True) -> None:
-        """Stop. The replicas on this host count as lost.
+        """Stop the lighthouse. The replicas on this host then count as lost.
 
-        `succeeded`: the work of this host is done. The job then ends with its last connected lighthouse, and hosts
-        that are cut off cannot continue it. To record that, this waits for up to 30 s if the cluster is away.
-        A `with` block has succeeded unless it raises.
+        The end of a `with` block calls this. The block has succeeded unless it raises; `sys.exit(0)` is a success, too.
+
+        Args:
+            succeeded: Whether the work of this host is done. If so, the job ends when its last connected lighthouse
+                stops, and hosts that are cut off cannot continue it. To record that, the call waits for up to 30
+                seconds if the cluster is unavailable.
         """
-        if not self._is_stopping:  # a second cancellation would interrupt the leaving
+        if not self._is_stopping:  # a second cancellation would interrupt the cleanup
             self._is_stopping, self._host.has_succeeded = True, succeeded
             with suppress(RuntimeError):  # the event loop is closed
                 self._loop.call_soon_threadsafe(self._task.cancel)
@@ -90,7 +124,7 @@ class Lighthouse:
         error = exc_info[1] if exc_info else None
         self.shutdown(succeeded=error is None or (isinstance(error, SystemExit) and not error.code))
 
-    # All else runs in the thread.
+    # The methods below run in the background thread.
 
     def _run_loop(self) -> None:
         with suppress(asyncio.CancelledError):

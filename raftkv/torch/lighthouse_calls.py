@@ -1,7 +1,7 @@
 """The gRPC side of a lighthouse: calls of torchft's LighthouseService, with one message each, on plain HTTP/2.
 
-The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. Its client has the timeout, and
-resets it, unless the lighthouse has failed it just before.
+The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. The client enforces the timeout by
+resetting the stream, unless the lighthouse has failed the call just before.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ class LighthouseCall:
         self.client = client
         self.path = head.path
         self.timeout_s = head.timeout_ms / 1000
-        """After this time its client gives up; 0: never."""
+        """The time after which the client gives up, or 0 if it never does."""
         self.request = b""
         self.reader = MessageReader(MESSAGE_BYTES_MAX)
         self._stream = stream
@@ -90,17 +90,17 @@ class ClientConnection(asyncio.Protocol):
         self.flush()
 
     def flush(self) -> None:
-        """Write what is ready."""
+        """Send the bytes that the HTTP/2 connection has produced."""
         if data := self.http2.data_to_send():
             self._transport.write(data)
         if self.http2.has_failed:
             self._transport.close()
 
     def close(self) -> None:
-        """Write what is ready, then close."""
+        """Close the connection after the buffered bytes are sent."""
         self._transport.close()
 
-    # The listener of the HTTP/2 connection.
+    # Callbacks of the HTTP/2 connection.
 
     def on_request(self, stream: Stream, head: RequestHead) -> None:
         if not head.is_grpc:
@@ -133,4 +133,4 @@ class ClientConnection(asyncio.Protocol):
             self._lighthouse.on_cancel(stream.context)
 
     def on_writable(self, stream: Stream) -> None:
-        pass  # answers are sent whole
+        pass  # each answer is handed over in one piece

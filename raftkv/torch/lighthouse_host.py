@@ -1,10 +1,10 @@
 """What the lighthouse on one host does in a torchft job.
 
-Each serves the replicas on its host, on the loopback interface. It writes down which of them send heartbeats, and which
-wait for a quorum. One of the lighthouses is elected to form quorums (client/recipes/rendezvous/torchft_quorum.py). All
-of them watch the last quorum, and answer the calls in it. What a lighthouse has written belongs to its lease, so a lost
-host is like replicas that have stopped. After an outage it joins again if the job has not ended meanwhile
-(torchft_generation.py).
+Each lighthouse serves the replicas on its host, on the loopback interface. It records in the cluster which replicas
+send heartbeats, and which wait for a quorum. One lighthouse is elected to form quorums (torchft_quorum.py in
+client/recipes/rendezvous). All lighthouses watch the last quorum, and answer the calls that it lists. The keys of a
+lighthouse are on its lease, so losing a host has the same effect as stopping its replicas. After an outage, a
+lighthouse rejoins unless the job has ended meanwhile (torchft_generation.py).
 """
 
 import asyncio
@@ -46,24 +46,24 @@ from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDen
 from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall
 from raftkv.wire.http2.grpc import Failure
 
-LEASE_S_MIN: Final = 2.0  # the cluster grants no shorter ones
-JOB_TTL_S: Final = 30.0  # then the job's keys are deleted when its last lighthouse has stopped
+LEASE_S_MIN: Final = 2.0  # the cluster grants no shorter lease
+JOB_TTL_S: Final = 30.0  # the job's keys are deleted this long after its last lighthouse has stopped
 CHECK_S: Final = 0.1
 RETRY_S: Final = 0.5
 REPLICA_ID_BYTES_MAX: Final = 1024
-RENEW_S: Final = 600.0  # the record of the generation, which has a lease of a day
+RENEW_S: Final = 600.0  # how often the generation's lease, which lasts a day, is renewed
 FIRST_REPORT_S: Final = 10.0
 REPORT_S: Final = 30.0
 DESCRIBE_S: Final = 1.0  # for reading who is missing
-BEFORE_TIMEOUT_S: Final = 0.1  # a call is failed this much earlier, so that its client gets the text
+BEFORE_TIMEOUT_S: Final = 0.1  # a call is failed this long before its timeout, so that its client gets the reason
 LEAVE_S: Final = 5.0
-_DEADLINE_EXCEEDED, _ABORTED = 4, 10  # of gRPC
+_DEADLINE_EXCEEDED, _ABORTED = 4, 10  # status codes of gRPC
 
 logger = logging.getLogger("raftkv.torch.lighthouse")
 
 
 class JobHost:
-    """The part of one host in a job. It gets its client and its calls from `Lighthouse`, in one event loop."""
+    """The part of one host in a job. `Lighthouse` gives it a client and the replicas' calls, in one event loop."""
 
     def __init__(self, job: str, options: Options) -> None:
         self._job = job
@@ -85,7 +85,8 @@ class JobHost:
     async def run(self, kv: AsyncClient, on_started: Callable[[], None]) -> None:
         """Take part in the job until the task is cancelled.
 
-        Raises LockLost when the job has ended, InvalidRequest if it has other options, and any error of the start.
+        Raises LockLost when the job has ended, and InvalidRequest if it has different options. Until `on_started` is
+        called, any other error is raised, too.
         """
         self._kv, self._generation = kv, Generation(kv, self._job)
         self._round = Round(kv, self._job + SUFFIX, 0, JOB_TTL_S)
@@ -93,7 +94,7 @@ class JobHost:
         try:
             await _until_one_ends(self._serve(on_started), self._find_silent())
         except asyncio.CancelledError:
-            with suppress(RaftKVError):  # the record of the job expires
+            with suppress(RaftKVError):  # if this fails, the record of the job expires by itself
                 patience = Expiring(JOB_TTL_S if self.has_succeeded else 0)
                 await while_valid(kv, patience, f"leave job {self._job!r}", self._leave)
             raise
@@ -103,7 +104,7 @@ class JobHost:
             await self._round.leave()
 
     async def _serve(self, on_started: Callable[[], None]) -> None:
-        """Take part in the job, again after each outage."""
+        """Take part in the job, and rejoin it after each outage."""
         kv = self._kv
         while True:
             try:
@@ -136,25 +137,26 @@ class JobHost:
     async def _return(self) -> None:
         """Wait until this host may join the job again. Raises LockLost if the job has ended."""
         await self._check_closed()
-        await self._revoke()  # its place in the election would stay until it expires
+        await self._revoke()  # otherwise the old lease would keep its place in the election until it expires
         while not await self._generation.may_return():
             await asyncio.sleep(RETRY_S)
         await self._round.leave()
 
     async def _check_closed(self) -> None:
-        """Raise LockLost if the round was closed. A client of version 0.3.2 or older closes nothing else."""
+        """Raise LockLost if the round was closed. A client of version 0.3.2 or older closes only the round."""
         try:
             reason = await self._round.closed_because()
         except PermissionDenied:
-            return  # only the key of those versions is out of reach, so the generation decides
+            return  # only the key of those versions is unreadable, so the generation decides
         if reason:
-            # For hosts that are cut off. If the round has begun again, the generation is in use by a later job.
+            # Close the generation too, so that hosts that are cut off learn of the close. If the round has begun again,
+            # a later job uses the generation, and it has to stay.
             await self._generation.close(reason, missing(self._prefix + b"life"))
             raise self._generation.closed(reason)
 
     async def _leave(self) -> None:
-        """Write down whether this host has finished. The last one to leave a finished job ends its generation."""
-        # A host that has only looked in must not end the job of others that are cut off.
+        """Record whether this host has finished. The last host to leave a finished job ends its generation."""
+        # A host that joined an existing job but never trained must not end it for hosts that are cut off.
         has_finished = self.has_succeeded and (self._has_trained or self._generation.is_own)
         try:
             async with asyncio.timeout(LEAVE_S):
@@ -190,7 +192,8 @@ class JobHost:
     async def _agree(self, kv: AsyncClient, current: RoundIncarnation) -> None:
         """Store the options of the job, or compare them with the stored ones. Raises InvalidRequest."""
         key = self._prefix + QUORUM
-        first = Quorum(current.token, 0, {}, {})  # a revision: larger than all numbers under an earlier token
+        # Quorum numbers start at the token. It is a revision, so it exceeds all numbers of earlier incarnations.
+        first = Quorum(current.token, 0, {}, {})
         put = Put(key, first.changes(self._options, {})[QUORUM], lease=current.lease.id)
         if (await current.kv.txn().if_(missing(key)).then(put).commit()).succeeded:
             return
@@ -215,7 +218,7 @@ class JobHost:
         return {pair.key.removeprefix(self._prefix): pair.value for pair in found.kvs}, found.revision
 
     async def _round_ended(self) -> LockLost:
-        """The error after which this host joins again. Raises LockLost if the job was closed."""
+        """Return the error that makes this host rejoin. Raises LockLost instead if the job was closed."""
         await self._check_closed()
         return LockLost("the keys of the job have expired")
 
@@ -249,14 +252,14 @@ class JobHost:
                 self._has_trained = True
 
     async def _publish(self, kv: AsyncClient, lease: AsyncKeptLease) -> None:
-        """Write down which replicas send heartbeats, and which wait for a quorum."""
+        """Keep the keys of the local replicas current: which replicas send heartbeats, and which wait for a quorum."""
         self._unwritten |= self._replicas.keys()
         while True:
             while names := list(self._unwritten)[: OPERATIONS_PER_TXN - 1]:
                 self._unwritten.difference_update(names)
                 writes = [self._write_of(name, lease) for name in names]
                 if any(name in self._replicas and self._replicas[name].waiting for name in names):
-                    writes.append(Delete(self._generation.finished_key))  # the job goes on without that host
+                    writes.append(Delete(self._generation.finished_key))  # the job goes on without the finished host
                 await self._commit(kv, writes)
             if self._outage_began_s is not None:
                 text = "job %r: this lighthouse is back after %.0f s"
@@ -280,7 +283,7 @@ class JobHost:
         """Wait to be elected, then form quorums."""
         election = kv.election(self._prefix + LEAD, lease=lease)
         await election.campaign(f"{OWNER_PREFIX}{process_name()} {_place()}")
-        values, _ = await self._read_quorum(kv)  # nobody else writes it now
+        values, _ = await self._read_quorum(kv)  # only the elected lighthouse writes it
         _, last = Quorum.read(values)
         start = self._prefix + REPLICA
         found = await kv.range(prefix=start)
@@ -317,18 +320,18 @@ class JobHost:
     # The replicas on this host.
 
     def on_connect(self, client: ClientConnection) -> None:
-        """So that it is closed at the end."""
+        """Remember the connection, so that it is closed when the lighthouse stops."""
         self.clients.add(client)
 
     def on_disconnect(self, client: ClientConnection) -> None:
-        """The processes of its replicas have ended."""
+        """Remove the replicas of this connection: their processes have ended."""
         self.clients.discard(client)
         for name in [name for name, replica in self._replicas.items() if replica.client is client]:
             self._replicas.pop(name).stop_waiting()
             self._write(name)
 
     def on_call(self, call: LighthouseCall) -> None:
-        """A heartbeat, or a replica that waits for the next quorum. Raises InvalidRequest."""
+        """Handle a heartbeat, or a replica's request for the next quorum. Raises InvalidRequest."""
         message = read_fields(call.request).get(1, b"")
         if not isinstance(message, bytes):
             raise InvalidRequest("the request has no replica")
@@ -348,7 +351,7 @@ class JobHost:
         self._write(name)
 
     def on_cancel(self, call: LighthouseCall) -> None:
-        """The replica does not wait any more."""
+        """Record that the replica of this call no longer waits for a quorum."""
         for name, replica in self._replicas.items():
             if replica.waiting is call:
                 replica.stop_waiting()
@@ -375,7 +378,7 @@ class JobHost:
         self.on_cancel(call)
 
     async def _describe(self, timeout_s: float) -> str:
-        """Who has come and who is missing."""
+        """Describe which replicas wait for the next quorum, and which are missing."""
         try:
             found = await self._kv.range(prefix=self._prefix, timeout=max(timeout_s, 0.01))
         except RaftKVError as error:
@@ -406,27 +409,28 @@ class JobHost:
             self._write(name)
         elif replica.is_silent:
             replica.is_silent = False
-            # A quorum that was formed before the silence must not answer this call any more: others have gone on.
+            # The call gets a new id. A quorum from before the silence must not answer it: the others have moved on.
             replica.call = os.urandom(CALL_BYTES) + replica.call[CALL_BYTES:]
             self._write(name)
         replica.client, replica.heard_s = client, _now_s()
         return replica
 
     async def _find_silent(self) -> None:
-        """Find replicas that hang or are stopped. One that has ended has closed its connection."""
+        """Mark replicas that hang or are suspended. A replica that has exited is noticed by its closed connection."""
         timeout_s, checked_s = self._options.heartbeat_timeout_ms / 1000, _now_s()
         while True:
             await asyncio.sleep(CHECK_S)
             now_s = _now_s()
             was_stopped, checked_s = now_s - checked_s > CHECK_S + timeout_s / 2, now_s
             for name, replica in self._replicas.items():
-                if was_stopped:  # this process, so it has to listen first
+                if was_stopped:  # this process was suspended, and may have unread heartbeats
                     replica.heard_s = now_s
                 elif now_s - replica.heard_s > timeout_s and not replica.is_silent:
                     replica.is_silent = True
                     self._write(name)
 
     def _write(self, name: str) -> None:
+        """Schedule the key of this replica for `_publish`."""
         self._unwritten.add(name)
         self._has_unwritten.set()
 
@@ -439,7 +443,7 @@ class _LocalReplica:
         self.heard_s = 0.0
         self.is_silent = False
         self.call = b""
-        """Its last call, as in its key."""
+        """The replica's last call, as stored in its key."""
         self.waiting: LighthouseCall | None = None
         """That call, until it is answered."""
         self.report: asyncio.Task[None] | None = None
@@ -451,7 +455,7 @@ class _LocalReplica:
 
 
 async def _until_one_ends(*parts: Coroutine[Any, Any, None]) -> None:
-    """Run all of them until the first one ends, and raise its error."""
+    """Run the coroutines until the first one ends. Cancel the others, and raise the error of the first, if any."""
     tasks = [asyncio.ensure_future(part) for part in parts]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -469,7 +473,7 @@ async def _lost(lease: AsyncKeptLease) -> None:
 
 
 def _place() -> str:
-    """Where a process id means one process: this machine since it was started, and this container. Empty if unknown."""
+    """Identify the scope in which a process id is unique: host, boot and PID namespace. Empty if unknown."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{gethostname()} {boot_id} {os.readlink('/proc/self/ns/pid')}"

@@ -18,9 +18,9 @@ CLOSE_TIMEOUT_S: Final = 10.0
 
 
 class Listener:
-    """A proxy in the client's background thread: the agent blocks for as long as its workers run.
+    """Runs a proxy in the client's background thread, because torch's agent blocks while its workers run.
 
-    Raises RaftKVError and OSError.
+    The constructor raises RaftKVError or OSError if the proxy cannot start.
     """
 
     def __init__(self, client: Client, open_store: Callable[[], AsyncStore], host: str) -> None:
@@ -44,10 +44,11 @@ class Listener:
 
 
 def bind_address(address: str) -> str:
-    """Where to listen for those who connect to `address`: only there, if this is its one address on this host.
+    """Choose the interface to listen on for clients that connect to `address`.
 
-    Otherwise on all interfaces. The address may be translated on the way, or other hosts resolve the name differently:
-    Debian gives a host's own name the address 127.0.1.1, for example.
+    If `address` resolves to exactly one address of this host, listen only there. Otherwise listen on all interfaces,
+    because the address may be translated on the way, or other hosts may resolve the name differently: Debian, for
+    example, gives a host's own name the address 127.0.1.1.
     """
     if address == "localhost":
         return LOOPBACK
@@ -64,7 +65,7 @@ def bind_address(address: str) -> str:
 
 
 def why_unreachable(address: str, port: int) -> OSError | None:
-    """None: a listener there accepts connections from this host."""
+    """Try to connect. Returns the error, or None if a listener there accepts connections from this host."""
     try:
         socket.create_connection((address, port), CONNECT_TIMEOUT_S).close()
     except OSError as error:

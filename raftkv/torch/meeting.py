@@ -1,13 +1,13 @@
 """How the ranks of an init method agree on a store that no earlier run has written to.
 
-The keys of a run stay for `ttl` seconds after its last rank has stopped, and a rank that starts again within that time
-must not read the addresses in them. So the ranks first meet in an *attempt*. When all have come, and all have confirmed
-after that, the last one draws the name of the store. A process that stopped before the others came cannot confirm.
+The keys of a run stay for `ttl` seconds after its last rank has stopped, and a rank that restarts within that time must
+not read the stale addresses in them. So the ranks first meet in an *attempt*: all arrive, then all confirm, and the
+last to confirm picks a random name for the store. A process that stopped before the others arrived cannot confirm.
 
-A new process that finds its rank taken ends the attempt: the other process belongs to an earlier run. Before that it
-joins the next attempt, whose name it draws, so that it comes before the other one if that is still waiting. Those that
-wait in the ended attempt go on to the next one. Each attempt has a lease of its own, so that a job that fails again and
-again does not collect keys.
+A new process that finds its rank taken ends the attempt, because the other process belongs to an earlier run. It first
+joins the next attempt, whose name it picks, so that it has the rank there even if the other process is still waiting.
+The processes that wait in the ended attempt move on to the next attempt. Each attempt has its own lease, so that a job
+that fails again and again does not accumulate keys.
 """
 
 import logging
@@ -30,7 +30,7 @@ _REPORT: Final = "report"
 _ATTEMPT: Final = "attempt"
 _CAME: Final = "came"
 _CONFIRMED: Final = "confirmed"
-_ENDED: Final = b"ended "  # and the name of the next attempt
+_ENDED: Final = b"ended "  # followed by the name of the next attempt
 
 
 def meet(
@@ -49,7 +49,10 @@ def meet(
         return kv.rendezvous(f"{run_id}.{attempt}.meeting", round_, ttl=ttl_s)
 
     def begin_store() -> str:
-        """Start the ranks' store before they know its name. Otherwise all try that at once, with two writes each."""
+        """Start the ranks' store before they learn its name.
+
+        Otherwise all would race to start it, with two writes each.
+        """
         name = _draw_name()
         with kv.rendezvous(f"{run_id}.{name}", round_, ttl=ttl_s):
             return name
@@ -76,6 +79,7 @@ def meet(
                     outcome = _ENDED + following.encode()
                     store.multi_set([_CAME, _CONFIRMED], [outcome, outcome])
                 else:
+                    # A second conflict means that the other process is alive, and not a leftover of an earlier run.
                     raise InvalidRequest(conflict)
             attempt = run.compare_set(_ATTEMPT, attempt, outcome.removeprefix(_ENDED)).decode()
             is_first = False
@@ -86,7 +90,7 @@ def _draw_name() -> str:
 
 
 def _join(store: Store, me: str, rank: int, world_size: int) -> str:
-    """Take part in an attempt. Returns why that is impossible, or an empty text."""
+    """Take part in an attempt. Returns why that is impossible, or an empty string on success."""
     size = int(store.compare_set("world_size", "", str(world_size)))
     if size != world_size:
         return f"rank {rank} has world size {world_size}, but another rank has {size}"
@@ -103,7 +107,7 @@ def _wait_for_all(
 ) -> bytes:
     """Wait until all ranks have reached this step. Raises DeadlineExceeded.
 
-    Returns the `new_name` of the last rank, or _ENDED and the name of the next attempt.
+    Returns the name that the last rank got from `new_name`, or _ENDED followed by the name of the next attempt.
     """
     number = store.add(f"{step}/count", 1)
     if number == world_size:
@@ -122,9 +126,10 @@ def _wait_for_all(
 
 
 def _report(store: Store, step: str, world_size: int, number: int) -> str:
-    """Who is missing, for the rank that came as `number`.
+    """Describe which ranks are missing, for the rank that arrived in position `number`.
 
-    If each rank listed all ranks, the work would be quadratic. So numbers 1, 2, 4, 8 and so on do that for the others.
+    If each rank listed all ranks, the work would be quadratic. So only the ranks in positions 1, 2, 4, 8 and so on make
+    the list, and the others read their text.
     """
     key = f"{step}/{_REPORT}"
     if number.bit_count() > 1 and store.check([key]):
@@ -135,7 +140,7 @@ def _report(store: Store, step: str, world_size: int, number: int) -> str:
 
 
 def _note_ranks(meeting: Store, store: Store, world_size: int) -> None:
-    """Write down in the ranks' store who they are, for `raftkv rendezvous`."""
+    """Record the host and process id of each rank in the ranks' store, for `raftkv rendezvous`."""
     values = meeting.multi_get([f"rank/{rank}" for rank in range(world_size)])
     with store:
         store._note_ranks([value.decode().partition(" ")[2] for value in values])

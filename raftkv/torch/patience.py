@@ -1,4 +1,4 @@
-"""How the proxy's requests wait for a cluster that is away or full, and what it logs about that.
+"""How the proxy's requests wait for a cluster that is unavailable or full, and what the proxy logs about that.
 
 TCPStore's protocol can report a failure only by closing the connection, and torch never opens another one. So a request
 has no timeout of its own.
@@ -19,17 +19,20 @@ T = TypeVar("T")
 
 
 class Patience:
-    """Repeats the requests of one proxy. It logs one line when the first begins to wait, and one when none waits."""
+    """Repeats the requests of one proxy.
+
+    Logs one line when a request begins to wait, and one when none waits any more.
+    """
 
     def __init__(self, slow_s: float = SLOW_S) -> None:
         self._slow_s = slow_s
         self._waiting: set[object] = set()
-        self._began_at: float | None = None  # of the outage that was logged
+        self._began_at: float | None = None  # when the logged outage began
 
     async def __call__(self, attempt: Callable[[], Awaitable[T]], is_repeatable: bool) -> T:
-        """Return what `attempt` returns, and repeat it after temporary errors. Raises any other error.
+        """Return the result of `attempt`, and repeat it after temporary errors. Raises any other error.
 
-        Unless it `is_repeatable`, it is repeated only if it has certainly not happened.
+        If `is_repeatable` is false, the attempt is repeated only if it certainly was not applied.
         """
         loop, request = asyncio.get_running_loop(), object()
         timer = loop.call_later(self._slow_s, self._on_waiting, request, f"no answer for {self._slow_s:g} s")

@@ -3,12 +3,12 @@
 One listener serves one (run id, round). It belongs on the loopback interface of the workers' host, because the
 protocol has neither a login nor job names. The requests of a connection are executed in order; only a WAIT can be
 cancelled by the next request (CANCEL_WAIT), also while a write before it waits for the cluster (patience.py). The
-protocol has no errors. So when a request fails for good, the connection is closed, and the log has the cause.
-Most writes have no answer, and their client takes them as done. They are executed even if it has gone meanwhile.
+protocol cannot report errors. So when a request fails for good, the proxy closes the connection and logs the cause.
+Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected.
 
-A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So of all clients that wait
-for a queue, also through other proxies, one at a time is told that there is an item. Its turn ends with its next
-request.
+A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
+for a queue, through any proxy, take turns: only one at a time is told that there is an item. A client's turn ends with
+its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
 once, and clients that ask for it at the same time share their requests to the cluster.
@@ -37,12 +37,13 @@ KEY_BYTES_MAX: Final = 8 * 1024
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 KEYS_MAX: Final = 128 * 1024
 READ_BYTES: Final = 256 * 1024
-KEY_LISTS_MAX: Final = 8  # that are remembered: process groups can start at the same time
+KEY_LISTS_MAX: Final = 8  # several decoded lists are cached, because process groups can start at the same time
 KEY_LIST_BYTES_MAX: Final = 1024 * 1024
-BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # of a connection's requests that are not done; then it is not read
-REQUEST_BYTES: Final = 1024  # what a request counts there besides its own bytes
-CANCEL_S: Final = 1.0  # a cancelled wait leaves the queue's lock, which takes long without a majority of members
-TURN_S: Final = 5.0  # then others get their turn at a queue: this client waited, but does not pop
+BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024  # reading pauses while a connection's pending requests exceed this
+REQUEST_BYTES: Final = 1024  # what each request adds to the backlog besides its own bytes
+# The longest wait for a cancelled WAIT to leave the queue's lock, which is slow while the cluster has no majority.
+CANCEL_S: Final = 1.0
+TURN_S: Final = 5.0  # a client that was told of an item but does not pop it loses its turn after this time
 
 (VALIDATE, SET, COMPARE_SET, GET, ADD, CHECK, WAIT, NUM_KEYS, DELETE_KEY, APPEND, MULTI_GET, MULTI_SET) = range(12)
 (CANCEL_WAIT, PING, QUEUE_PUSH, QUEUE_POP, QUEUE_LEN, LIST_KEYS, BARRIER) = range(12, 19)
@@ -62,9 +63,9 @@ class _ProtocolError(Exception):
 
 
 class _SharedCall:
-    """A call that many clients make. Those that come while it is under way share the next one.
+    """Lets many clients share one call. Clients that arrive while a call is in flight share the next call.
 
-    They cannot share the current one, whose answer may be older than a write that they know of.
+    They cannot share the call in flight, because its answer may be older than a write that they know of.
     """
 
     def __init__(self) -> None:
@@ -75,7 +76,7 @@ class _SharedCall:
         """The result of a call that began after this moment. Raises its RaftKVError."""
         outcome = self._next
         async with self._lock:
-            if not outcome:  # this client is the first one, or those before it were cancelled
+            if not outcome:  # this client is the first, or the clients before it were cancelled
                 if outcome is self._next:
                     self._next = []
                 try:
@@ -88,14 +89,14 @@ class _SharedCall:
 
 
 class _KeyList:
-    """The keys of one or more requests."""
+    """A decoded list of keys, with the calls that all requests for this list share."""
 
     def __init__(self, keys: list[bytes]) -> None:
         self.keys = keys
         self.encoded = _encoded(keys)
         self.wait = _SharedCall()
         self.read = _SharedCall()
-        self.was_reported = False  # the log has the keys that were missing at a timeout
+        self.was_reported = False  # whether the keys that were missing at a timeout have been logged
 
 
 class _Request:
@@ -120,10 +121,26 @@ def _encoded(strings: list[bytes]) -> bytes:
 
 
 class Proxy:
-    """The listener: `async with Proxy(store, "127.0.0.1", 0) as proxy:`.
+    """A server for scripts that expect a TCPStore. It speaks that protocol, and keeps the data in the cluster.
 
-    Port 0 chooses a free one; `port` is the one in use. Requests wait for the cluster without a timeout, and the log
-    says so after `slow_s` seconds.
+    It listens for the duration of an `async with` block, and entering the block raises OSError if the port cannot be
+    opened. One proxy serves one round of one run. While the cluster is unavailable or full, requests wait without a
+    timeout. If a request fails for good, the proxy closes that connection and logs the cause.
+
+    Args:
+        store: The store to serve, from `kv.rendezvous` of an asyncio client.
+        host: The address to listen on. The protocol has no login, so anyone who reaches the port can change the store.
+        port: The port to listen on. 0 chooses a free port.
+        slow_s: After how many seconds without an answer from the cluster a warning is logged.
+
+    Attributes:
+        port: The port in use, once the block has been entered.
+
+    Examples:
+        ```python
+        async with raftkv.connect() as kv, kv.rendezvous("run-8") as store, Proxy(store, port=29500):
+            await asyncio.Event().wait()  # serve until cancelled
+        ```
     """
 
     def __init__(self, store: AsyncStore, host: str = "127.0.0.1", port: int = 0, *, slow_s: float = SLOW_S) -> None:
@@ -136,18 +153,18 @@ class Proxy:
 
     async def __aenter__(self) -> "Proxy":
         """Listen. Raises OSError."""
-        # All ranks connect at once. One that does not fit into the backlog tries again only after a second.
+        # All ranks connect at once. A connection that does not fit into the backlog is retried only after a second.
         self._server = await asyncio.start_server(self._serve, self._host, self.port, backlog=socket.SOMAXCONN)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         assert self._server is not None, "it was entered"
-        # asyncio loses a connection that it accepts right before the server closes (cpython#109564). So first it
-        # accepts no more.
+        # asyncio leaks a connection that it accepts right before the server closes (cpython#109564). So stop accepting
+        # first.
         for listener in self._server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
-        for _ in range(3):  # from there it takes so many turns of the event loop until `_serve` runs
+        for _ in range(3):  # an accepted connection needs this many loop iterations to reach `_serve`
             await asyncio.sleep(0)
         self._server.close()
         for line in tuple(self._lines):
@@ -174,12 +191,12 @@ class _ProxyConnection:
         self, store: AsyncStore, key_lists: deque[_KeyList], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self._store = store
-        self._key_lists = key_lists  # the last long ones of all connections
+        self._key_lists = key_lists  # the most recent long lists, shared by all connections
         self._reader = reader
         self._buffer, self._at = b"", 0  # received bytes, and how many of them were read
         self._writer = writer
         self._received_bytes = 0
-        self._backlog: deque[_Request] = deque()  # the first one is being executed
+        self._backlog: deque[_Request] = deque()  # the first request is the one being executed
         self._backlog_bytes = 0
         self._has_requests, self._has_room = asyncio.Event(), asyncio.Event()
         self._has_ended = False  # no more requests come
@@ -214,7 +231,7 @@ class _ProxyConnection:
         if request.is_cancelled:
             return
         if request.is_wait:
-            self._end_turn()  # it may wait for the next turn
+            self._end_turn()  # this wait may need a new turn at the same queue
         request.task = asyncio.get_running_loop().create_task(answer())
         try:
             await asyncio.wait([request.task])
@@ -226,7 +243,7 @@ class _ProxyConnection:
             request.task.result()
 
     async def _receive(self) -> None:
-        """Read requests into the backlog. So a cancellation and the end are noticed while the cluster is away."""
+        """Read requests into the backlog, so that a cancellation or a disconnect is noticed during an outage, too."""
         try:
             while True:
                 while self._backlog_bytes > BACKLOG_BYTES_MAX:
@@ -249,6 +266,7 @@ class _ProxyConnection:
             _log_closed(str(error))
         finally:
             self._writer.transport.abort()
+            # Nobody can receive an answer now. Writes without an answer still run: the client takes them as done.
             for request in self._backlog:
                 if request.has_answer:
                     request.cancel()
@@ -340,12 +358,12 @@ class _ProxyConnection:
         return found
 
     async def _skip(self, keys: bytes) -> bool:
-        """Read these encoded keys if they come next. The request has as many keys."""
+        """Consume these encoded keys if the request continues with them. The request must have as many keys."""
         while keys.startswith(received := self._buffer[self._at : self._at + len(keys)]):
             if len(received) == len(keys):
                 self._at += len(keys)
                 return True
-            await self._have(len(received) + 1)  # more will come: a part of these keys is not a whole request
+            await self._have(len(received) + 1)  # safe: a part of these keys is never a complete request
         return False
 
     def _read_buffered_keys(self, keys: list[bytes], count: int) -> None:
@@ -398,7 +416,7 @@ class _ProxyConnection:
         keys = asked.keys
 
         async def wait() -> bytes:
-            # The client has the timeout, and cancels its wait.
+            # The client enforces the timeout, by cancelling its wait.
             if len(keys) != 1:
                 await asked.wait.run(lambda: self._store.wait(keys, FOR_EVER_S))
             elif await self._store._wait_for_value_or_item(keys[0], FOR_EVER_S):
@@ -408,7 +426,7 @@ class _ProxyConnection:
         self._waiting = self._add_request(wait, is_wait=True), asked
 
     async def _take_turn(self, key: bytes) -> "_Turn":
-        """Wait until this client is the next one, and the queue has an item for it."""
+        """Wait until it is this client's turn, and the queue has an item."""
         while True:
             lock = self._store._turn(key)
             try:
@@ -436,7 +454,7 @@ class _ProxyConnection:
             if request.task is not None and not request.task.done():
                 await asyncio.wait([request.task], timeout=CANCEL_S)
             self._end_turn()
-            # torch's error lists all keys of the wait, whether they exist or not.
+            # torch's error lists all keys of the wait, whether they exist or not. So log the missing keys.
             if asked is not None and len(asked.keys) > 1 and not asked.was_reported:
                 asked.was_reported = True
                 logger.warning("a rank's wait has ended: %s", (await self._store._timeout_error(asked.keys)).message)
@@ -508,9 +526,9 @@ def _log_closed(cause: str) -> None:
 
 
 class _Turn:
-    """A client's turn at a queue."""
+    """A client's exclusive right to pop the next item of a queue, held as a lock in the cluster."""
 
-    _releases: Final[set[asyncio.Task[None]]] = set()  # the event loop has only weak references
+    _releases: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
 
     def __init__(self, lock: AsyncLock) -> None:
         self._lock = lock
@@ -518,7 +536,7 @@ class _Turn:
         self._has_ended = False
 
     def limit(self) -> None:
-        """End it after TURN_S at the latest."""
+        """End the turn after TURN_S at the latest."""
         self._timer = asyncio.get_running_loop().call_later(TURN_S, self.end)
 
     def end(self) -> None:
@@ -535,7 +553,7 @@ class _Turn:
         try:
             await self._lock.release()
         except RaftKVError:
-            pass  # it ends with its lease
+            pass  # the lock ends with its lease
 
 
 _HANDLERS: Final[dict[int, Callable[[Any], Awaitable[None]]]] = {

@@ -12,7 +12,7 @@ WHERE: Final = "--rdzv-conf"
 CLOSE_S: Final = 300.0
 _OWN: Final = ("ttl", "keep", "spares", "rank0", "stop_when_cut_off", "master", "user", "password")
 _TORCH: Final = ("join_timeout", "last_call_timeout", "close_timeout", "keep_alive_interval", "keep_alive_max_attempt")
-_ALWAYS_THERE: Final = ("timeout", "900")  # torch adds it for its backend `static`
+_ALWAYS_THERE: Final = ("timeout", "900")  # torch always adds this option, for its backend `static`
 _FLAGS: Final = ("0", "1", "true", "false", "yes", "no")
 _TLS_SCHEMES: Final = ("https", "etcds")
 
@@ -22,7 +22,7 @@ class Conf(NamedTuple):
     client: dict[str, Any]
     """The arguments of `raftkv.Client`."""
     shares_address: bool
-    """The agent of rank 0 has the listener for all workers."""
+    """Whether the agent of rank 0 runs one listener for the workers of all nodes."""
     close_s: float
     """How long an agent tries to report that it has failed."""
     rank0: str
@@ -33,7 +33,7 @@ class Conf(NamedTuple):
 
 
 def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> Conf:
-    """`base` has the settings that come from other arguments of torchrun. Raises ConfigError."""
+    """Parse the options. `base` has the settings from the other arguments of torchrun. Raises ConfigError."""
     options = {name: str(value) for name, value in config.items()}
 
     def seconds(name: str, default: float) -> float:
@@ -42,6 +42,7 @@ def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> C
     def flag(name: str) -> bool:
         return read_flag(name, options.get(name, "0"), WHERE)
 
+    # `rank0` is either a flag for this node, or the name of a host.
     rank0 = "" if options.get("rank0", "0").lower() in _FLAGS else options["rank0"]
     host = socket.gethostname()
     settings = base._replace(

@@ -24,13 +24,31 @@ _open_stores: Final[set["RaftKVStore"]] = set()
 
 
 class RaftKVStore(dist.Store):
-    """The store of one run and round: `RaftKVStore("a:2379,b:2379", "run-7", 1)`.
+    """A `torch.distributed.Store` that keeps its data in the cluster, so that it survives the host of rank 0.
 
-    `ttl`: seconds after which the round ends once no participant keeps it alive. Further arguments are those of
-    `raftkv.Client`. Its `timeout` (default here: 30 s) applies to calls that do not wait for other ranks.
+    The methods are those of TCPStore. Calls that wait for other ranks raise DistStoreError after the store's timeout,
+    which is 300 seconds until `set_timeout` changes it. `queue_pop` without blocking raises torch's QueueEmptyError on
+    an empty queue. Other errors of the cluster, and the end of the round, are raised as DistNetworkError. The store is
+    not garbage-collected until `close` is called.
 
-    Calls that wait for other ranks raise DistStoreError after the store's own timeout: 300 s, as TCPStore's.
-    `set_timeout` changes it, and so does a `timeout` that is a timedelta.
+    Args:
+        endpoints: The members of the cluster, as `HOST:PORT,HOST:PORT`.
+        run_id: The id of the run, without a slash. It is the same for all ranks.
+        round_: The round of the run. A round never sees the keys of another round.
+        ttl: The seconds after which the round ends once no participant keeps it alive.
+        store: A store from `kv.rendezvous` to wrap, which the caller closes. With it, `endpoints`, `run_id`, `round_`,
+            `ttl` and the client's arguments are ignored. None opens a new client.
+        **client: Further arguments of `raftkv.Client`. A `timeout` in seconds (here 30 by default) applies to calls
+            that do not wait for other ranks. A `timeout` that is a timedelta sets the store's timeout instead.
+
+    Raises:
+        InvalidRequest: The run id, the round or the TTL is invalid.
+
+    Examples:
+        ```python
+        store = RaftKVStore("a:2379,b:2379", "run-7")
+        dist.init_process_group("gloo", store=store, rank=0, world_size=2)
+        ```
     """
 
     def __init__(
@@ -53,8 +71,8 @@ class RaftKVStore(dist.Store):
         self._opened = store
         self._clones: list[RaftKVStore] = []
         _open_stores.add(self)
-        # Then gloo reads the addresses of all ranks in one request, not in two for each rank. Workers of torchrun
-        # inherit it.
+        # With this variable, gloo reads the addresses of all ranks in one request instead of two per rank. The workers
+        # of torchrun inherit it.
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
 
     @property
@@ -64,32 +82,43 @@ class RaftKVStore(dist.Store):
     # The methods that torch requires.
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
+        """Write a value, and wake the ranks that wait for the key."""
         translated(lambda: self._store.set(key, value))
 
     def get(self, key: str | bytes) -> bytes:
+        """Wait until the key exists, for at most the store's timeout, and return its value."""
         return translated(lambda: self._store.get(key, self._seconds()))
 
     def add(self, key: str | bytes, amount: int) -> int:
+        """Add to a number atomically, and return the new number. A missing key counts as 0."""
         return translated(lambda: self._store.add(key, amount))
 
     def compare_set(self, key: str | bytes, expected: str | bytes, desired: str | bytes) -> bytes:
+        """Write `desired` if the value is `expected`, where an empty value also matches a missing key.
+
+        Returns the value after the call, or `expected` if the key is still missing.
+        """
         return translated(lambda: self._store.compare_set(key, expected, desired))
 
     def check(self, keys: list[str]) -> bool:
+        """Return whether all keys exist, without waiting for them."""
         return translated(lambda: self._store.check(keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        """Wait until all keys exist, for at most `timeout`. None means the store's timeout."""
         seconds = self._seconds() if timeout is None else timeout.total_seconds()
         translated(lambda: self._store.wait(keys, seconds))
 
     def delete_key(self, key: str | bytes) -> bool:
+        """Delete a key, and return whether it existed."""
         return translated(lambda: self._store.delete_key(key))
 
     def num_keys(self) -> int:
+        """Return the number of keys in the round, without queues and barriers."""
         return translated(lambda: self._store.num_keys())
 
     def clone(self) -> "RaftKVStore":
-        """Another object for the same store, on the same connections and with the same timeout."""
+        """Return another object for the same store, on the same connections. It starts with the same timeout."""
         copy = _Clone(self)
         copy.set_timeout(self.timeout)
         return copy
@@ -101,40 +130,52 @@ class RaftKVStore(dist.Store):
     # The methods that has_extended_api announces, and those that only Python code calls.
 
     def has_extended_api(self) -> bool:
+        """Return True, which tells torch that `append`, `multi_get` and `multi_set` are supported."""
         return True
 
     hasExtendedApi = has_extended_api
 
     def append(self, key: str | bytes, value: str | bytes) -> None:
+        """Append to a value atomically. A missing key counts as empty."""
         translated(lambda: self._store.append(key, value))
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Wait until all keys exist, for at most the store's timeout, and return their values in order."""
         return translated(lambda: self._store.multi_get(keys, self._seconds()))
 
     def multi_set(self, keys: list[str], values: list[str | bytes]) -> None:
+        """Write several values. Up to 64 keys with a total of 1 MiB are written atomically."""
         translated(lambda: self._store.multi_set(keys, values))
 
     multiGet = multi_get
     multiSet = multi_set
 
     def queue_push(self, key: str, value: str | bytes) -> None:
+        """Append an item to a first-in, first-out queue."""
         translated(lambda: self._store.queue_push(key, value))
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
+        """Remove and return the first item of a queue. With `block`, wait for an item up to the store's timeout."""
         return translated(lambda: self._store.queue_pop(key, block, self._seconds()))
 
     def queue_len(self, key: str) -> int:
+        """Return the number of items in a queue."""
         return translated(lambda: self._store.queue_len(key))
 
     def list_keys(self) -> list[str]:
+        """Return the keys of the store, without queues and barriers."""
         return [key.decode() for key in translated(lambda: self._store.list_keys())]
 
     def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
+        """Wait until `world_size` ranks have called this with the same key. Use a new key for each barrier.
+
+        `timeout` limits the wait. None means the store's timeout.
+        """
         seconds = self._seconds() if timeout is None else timeout.total_seconds()
         translated(lambda: self._store.barrier(key, world_size, seconds))
 
     def close(self) -> None:
-        """Stop keeping the round alive and close the connections. Only the original store does that, not its clones."""
+        """Stop keeping the round alive, and close the connections. Closing a clone does neither."""
         _open_stores.discard(self)
         self._clones.clear()
         if self._client is not None:
@@ -147,7 +188,7 @@ class RaftKVStore(dist.Store):
 
 
 class _Clone(RaftKVStore):
-    """It has only a timeout of its own, and is referenced for as long as the original is open."""
+    """A clone shares everything but its timeout with the original, which references it until either is closed."""
 
     def __init__(self, original: RaftKVStore) -> None:
         dist.Store.__init__(self)
@@ -165,7 +206,7 @@ class _Clone(RaftKVStore):
 
 
 def translated(call: Callable[[], T]) -> T:
-    """Calls, and raises the exception that torch expects in place of a RaftKVError."""
+    """Return the result of `call`. Raises the exception that torch expects in place of a RaftKVError."""
     try:
         return call()
     except QueueEmpty as error:

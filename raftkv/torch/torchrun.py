@@ -1,7 +1,7 @@
 """The entry point by which torchrun finds the rendezvous backend `raftkv`.
 
-torch loads it while it imports its own rendezvous modules. So it imports elastic.py, which needs them, only when a
-handler is made: otherwise that file could not be the first to import them.
+torch loads this module while it imports its own rendezvous modules. elastic.py needs those modules, so it is imported
+only when a handler is made. Otherwise a program that imports elastic.py first would run into a circular import.
 """
 
 from typing import Any, Callable

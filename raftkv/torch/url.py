@@ -14,10 +14,10 @@ from raftkv.errors import ConfigError, LockLost, RaftKVError
 
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"
-CALL_TIMEOUT_S = 30.0  # of calls that do not wait for other ranks: long enough that a job survives an election
+CALL_TIMEOUT_S = 30.0  # for calls that do not wait for other ranks: long enough to outlast an election
 CALL_TIMEOUT_S_MAX: Final = 86_400.0
 ROUND_VARIABLE: Final = "RAFTKV_ROUND"
-"""The agents set it for their workers. torch's own restart count differs between nodes (pytorch#108158)."""
+"""The agents set this variable for their workers. torch's own restart count differs between nodes (pytorch#108158)."""
 _TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
 CLIENT_OPTIONS: Final = ("client_timeout", "cluster_name", "tls", *_TLS_FILES)
 """The options that `client_arguments` knows."""
@@ -42,6 +42,7 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
         parts = urlsplit(url)
     except ValueError:
         raise ConfigError(f"{without_login(url)}: is not a URL") from None
+    # An unescaped /, ? or # in the password ends the host part before the @.
     is_cut = "@" in url and "@" not in parts.netloc
     url = without_login(url)
     run_id = unquote(parts.path.strip("/")) or environment.get("TORCHELASTIC_RUN_ID", "")
@@ -106,7 +107,7 @@ def client_arguments(query: Mapping[str, str], user: str, password: str, url: st
 
 
 def explained(error: RaftKVError) -> str:
-    """The text of a store's error for the user of a job. If its round has expired, it names the option against that."""
+    """Format a store's error for the user of a job. If the round has expired, add advice on the option `ttl`."""
     text = f"{error.code}: {error.message}"
     if isinstance(error, LockLost) and error.message == round_ended().message:
         text += (

@@ -10,10 +10,21 @@ from raftkv.common.units import Revision
 
 
 class Store(Remade, BlockingHold):
-    """The store of a rendezvous; made by `kv.rendezvous(run_id, round_)`.
+    """A store in which the ranks of a training job find each other. `kv.rendezvous(run_id, round_)` returns it.
 
-    Its methods have the names and semantics of TCPStore's.
-    Writes raise LockLost when the round that this object takes part in has ended.
+    The methods have the names and semantics of PyTorch's TCPStore, but the data is in the cluster, so any host of the
+    job may fail. A round never sees the keys of another round.
+
+    A client becomes a participant with its first write, or by entering a `with` block, and keeps the round alive until
+    `close`. The keys are deleted `ttl` seconds after the last participant has stopped. When the round has expired or an
+    operator has closed it, the writes and waits of its participants raise LockLost. Calls that wait for other ranks go
+    on waiting through an outage, until their timeout.
+
+    Examples:
+        >>> with kv.rendezvous("run-7") as store:
+        ...     store.set("master", "10.0.0.7:29500")
+        ...     print(store.get("master"))
+        b'10.0.0.7:29500'
     """
 
     _recipe = AsyncStore
@@ -26,106 +37,315 @@ class Store(Remade, BlockingHold):
 
     @property
     def token(self) -> Revision | None:
-        """The fencing token of the round's current incarnation; None before the first write.
+        """The fencing token of the round, or None while this client is not a participant.
 
-        A round that ended and started again has a new one.
+        A round that ends and starts again under the same name gets a new token.
         """
         return self._async.token
 
     def set_timeout(self, timeout: float) -> None:
-        """Set the default timeout in seconds. Clones and prefixed stores have their own."""
+        """Set the default timeout of calls that wait for other ranks. Clones and prefixed stores keep their own.
+
+        Args:
+            timeout: The new default, in seconds.
+
+        Raises:
+            InvalidRequest: The timeout is not a finite number above 0.
+        """
         self._async.set_timeout(timeout)
 
     def set(self, key: Bytes, value: Bytes) -> None:
-        """Write a value. This wakes the ranks that wait for the key."""
+        """Write a value, and wake the ranks that wait for the key.
+
+        Args:
+            key: The key.
+            value: The value. Text is stored as UTF-8.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.set(key, value))
 
     def get(self, key: Bytes, timeout: float | None = None) -> bytes:
-        """Wait until the key exists and return its value. `timeout` is in seconds. Raises DeadlineExceeded."""
+        """Wait until a key exists, and return its value.
+
+        Args:
+            key: The key.
+            timeout: How long to wait, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The value.
+
+        Raises:
+            DeadlineExceeded: The key did not appear in time, or the cluster was unavailable until then.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
+        """
         return run(self._async.get(key, timeout))
 
     def add(self, key: Bytes, amount: int) -> int:
-        """Add to a number, initially 0, which `get` returns as decimal text.
+        """Add to a number atomically. A missing key counts as 0, and `get` returns the number as decimal text.
 
-        Returns the new number. Raises NotANumber.
+        Args:
+            key: The key that holds the number.
+            amount: What to add. It may be negative.
+
+        Returns:
+            The new number.
+
+        Raises:
+            NotANumber: The key holds something other than a number.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> with kv.rendezvous("run-7") as store:
+            ...     print(store.add("arrived", 1), store.add("arrived", 1))
+            1 2
         """
         return run(self._async.add(key, amount))
 
     def append(self, key: Bytes, value: Bytes) -> None:
-        """Append to a value, initially empty."""
+        """Append to a value atomically. A missing key counts as empty.
+
+        Args:
+            key: The key.
+            value: What to append.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.append(key, value))
 
     def compare_set(self, key: Bytes, expected: Bytes, desired: Bytes) -> bytes:
-        """Write `desired` if the value is `expected`, or if the key is missing and `expected` is empty.
+        """Replace a value atomically if it equals `expected`.
 
-        Returns the value after that.
-        If the key is missing and `expected` is not empty, it writes nothing and returns `expected`, as TCPStore does.
+        Args:
+            key: The key.
+            expected: The value that the key must have. An empty value also matches a missing key.
+            desired: The new value.
+
+        Returns:
+            The value of the key after the call. If the key is missing and `expected` is not empty, nothing is written
+            and the result is `expected`, as with TCPStore.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> with kv.rendezvous("run-7") as store:
+            ...     print(store.compare_set("first", "", "rank 3"))
+            ...     print(store.compare_set("first", "", "rank 5"))
+            b'rank 3'
+            b'rank 3'
         """
         return run(self._async.compare_set(key, expected, desired))
 
     def check(self, keys: Sequence[Bytes]) -> bool:
-        """Whether all keys exist; True for an empty list. A queue that is not empty counts as an existing key."""
+        """Check whether keys exist, without waiting for them. A queue that has items counts as an existing key.
+
+        Args:
+            keys: The keys.
+
+        Returns:
+            True if all keys exist, or if the list is empty.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.check(keys))
 
     def wait(self, keys: Sequence[Bytes], timeout: float | None = None) -> None:
-        """Wait until all keys exist, for `timeout` seconds at most.
+        """Wait until all keys exist. A queue that has items counts as an existing key.
 
-        A queue that is not empty counts as an existing key. Raises DeadlineExceeded.
+        Args:
+            keys: The keys.
+            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+
+        Raises:
+            DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
+                up to ten missing keys.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
         """
         run(self._async.wait(keys, timeout))
 
     def multi_get(self, keys: Sequence[Bytes], timeout: float | None = None) -> list[bytes]:
-        """Wait until all keys exist and return their values. `timeout` is in seconds. Raises DeadlineExceeded."""
+        """Wait until all keys exist, and return their values.
+
+        Args:
+            keys: The keys.
+            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The values, in the order of `keys`.
+
+        Raises:
+            DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
+                up to ten missing keys.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
+
+        Examples:
+            >>> with kv.rendezvous("run-7") as store:
+            ...     store.multi_set(["rank/0", "rank/1"], ["host-a", "host-b"])
+            ...     print(store.multi_get(["rank/0", "rank/1"]))
+            [b'host-a', b'host-b']
+        """
         return run(self._async.multi_get(keys, timeout))
 
     def multi_set(self, keys: Sequence[Bytes], values: Sequence[Bytes]) -> None:
-        """Write several values: up to 64 and 1 MiB in one transaction, more in several. Raises InvalidRequest."""
+        """Write several values.
+
+        Up to 64 keys with a total of 1 MiB are written atomically. More are split into several transactions, so an
+        error can leave only some of them written.
+
+        Args:
+            keys: The keys.
+            values: One value for each key, in the same order.
+
+        Raises:
+            InvalidRequest: The two lists differ in length.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.multi_set(keys, values))
 
     def delete_key(self, key: Bytes) -> bool:
-        """Delete a key. Returns whether it existed."""
+        """Delete a key. A queue of the same name is not affected.
+
+        Args:
+            key: The key.
+
+        Returns:
+            Whether the key existed.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.delete_key(key))
 
     def num_keys(self) -> int:
-        """The number of keys of the whole round, also through a prefixed store. Queues are not counted."""
+        """Count the keys of the whole round, even if this store has a prefix.
+
+        Returns:
+            The number of keys, without queues and barriers.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.num_keys())
 
     def list_keys(self) -> list[bytes]:
-        """The keys with this store's prefix, which is cut off. Queues are not listed."""
+        """List the keys that have this store's prefix.
+
+        Returns:
+            The keys in sorted order, with the prefix removed. Queues and barriers are not listed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.list_keys())
 
     def queue_push(self, key: Bytes, value: Bytes) -> None:
-        """Append to a first-in, first-out queue. This wakes the ranks that wait for an item."""
+        """Append an item to a first-in, first-out queue, and wake the ranks that wait for an item.
+
+        Args:
+            key: The name of the queue.
+            value: The item.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         run(self._async.queue_push(key, value))
 
     def queue_pop(self, key: Bytes, block: bool = True, timeout: float | None = None) -> bytes:
-        """Remove and return the first item of a queue; wait for one for `timeout` seconds at most.
+        """Remove the first item of a queue, and return it. Each item goes to only one caller.
 
-        Raises DeadlineExceeded. Without `block` it does not wait, and raises QueueEmpty.
+        Args:
+            key: The name of the queue.
+            block: Whether to wait for an item if the queue is empty.
+            timeout: How long to wait for an item, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The item.
+
+        Raises:
+            QueueEmpty: The queue is empty, and `block` is false.
+            DeadlineExceeded: No item arrived in time.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> with kv.rendezvous("run-7") as store:
+            ...     store.queue_push("shards", "shard-1")
+            ...     print(store.queue_pop("shards"))
+            b'shard-1'
         """
         return run(self._async.queue_pop(key, block, timeout))
 
     def queue_len(self, key: Bytes) -> int:
-        """The number of items in a queue."""
+        """Count the items of a queue.
+
+        Args:
+            key: The name of the queue.
+
+        Returns:
+            The number of items, which is 0 for a queue that was never used.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return run(self._async.queue_len(key))
 
     def barrier(self, key: Bytes, world_size: int, timeout: float | None = None) -> None:
-        """Wait until `world_size` ranks have called this, for `timeout` seconds at most.
+        """Wait until `world_size` ranks have reached this barrier.
 
-        A key serves for one barrier: later calls with it return at once. Raises DeadlineExceeded.
+        A barrier opens once and stays open, so use a new key for each barrier. Every call counts as an arrival, even a
+        call that times out.
+
+        Args:
+            key: The name of the barrier.
+            world_size: The number of arrivals that opens the barrier.
+            timeout: How long to wait for the other ranks, in seconds. None means the store's `timeout`.
+
+        Raises:
+            DeadlineExceeded: The other ranks did not arrive in time.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         run(self._async.barrier(key, world_size, timeout))
 
     def prefixed(self, prefix: Bytes) -> "Store":
-        """The same store with `prefix/` in front of all keys. Prefixes can be nested, as those of PrefixStore."""
+        """Make a view of this store that puts `prefix/` in front of all keys, as torch's PrefixStore does.
+
+        Args:
+            prefix: The prefix, without the slash. It is added to any prefix that this store already has.
+
+        Returns:
+            A store for the same round. It starts with this store's timeout.
+        """
         return Store(self._async.prefixed(prefix), self._kv)
 
     def clone(self) -> "Store":
-        """Another object for the same store, with its own timeout."""
+        """Make another object for the same store.
+
+        Returns:
+            A store with the same round and prefix, whose timeout can be set separately.
+        """
         return Store(self._async.clone(), self._kv)
 
     def close(self) -> None:
-        """Stop keeping the round alive. It ends `ttl` seconds after its last participant has stopped."""
+        """Stop keeping the round alive, also for all clones and prefixed views of this store.
+
+        The round ends `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
+        It sends no request, so it raises no error during an outage.
+        """
         run(self._async.close())
 
     def __enter__(self) -> "Store":
@@ -136,5 +356,5 @@ class Store(Remade, BlockingHold):
         run(self._async.__aexit__(kind, error, trace))
 
     def _note_ranks(self, names: Sequence[str]) -> None:
-        """Write down who takes part, by rank, for `raftkv rendezvous`."""
+        """Record the names of the participants by rank, so that `raftkv rendezvous` can show them."""
         run(self._async._note_ranks(names))

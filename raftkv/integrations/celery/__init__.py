@@ -1,5 +1,6 @@
-"""Celery on a cluster of raftkv: broker (transport.py), result backend (backend.py) and scheduler (scheduler.py).
-docs/celery.md is for users.
+"""Celery on a raftkv cluster: the broker (`Transport`), the result backend (`Backend`) and beat's `Scheduler`.
+
+Programs select them with a `raftkv://` URL in `broker_url` and `result_backend`, and with `celery beat -S raftkv`.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -9,10 +10,24 @@ if TYPE_CHECKING:
 
 
 def guard(task: Any) -> "Guarded":
-    """Writes that the cluster refuses with FencingTokenStale once another worker may have got the task.
+    """Return write operations that the cluster refuses once another worker may have received this task.
 
-    For a task with `bind=True` and `acks_late=True`: others are acknowledged before they run. Raises NotHeld outside of
-    a worker.
+    Args:
+        task: The running task. It needs `bind=True` and `acks_late=True`, because other tasks are acknowledged before
+            they run.
+
+    Returns:
+        The guarded operations. They raise FencingTokenStale when this worker no longer holds the task's message.
+
+    Raises:
+        NotHeld: The task was not delivered to a worker by raftkv's broker.
+
+    Examples:
+        ```python
+        @app.task(bind=True, acks_late=True)
+        def publish(self, version):
+            guard(self).put("model/current", version)
+        ```
     """
     from raftkv.errors import NotHeld
     from raftkv.integrations.celery.address import find

@@ -1,7 +1,7 @@
-"""Which cluster a URL of Celery means: raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX], or raftkv+https:// for
-TLS.
+"""Finds the cluster for a Celery URL: raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX].
 
-What the URL leaves out comes from the variables of the command line. A process has one client for each URL.
+raftkv+https:// selects TLS. Whatever the URL leaves out comes from the RAFTKV_ environment variables. A process has one
+client for each URL.
 """
 
 import re
@@ -16,12 +16,11 @@ from raftkv.integrations.celery.options import key_prefix, tls_from
 
 DEFAULT_PREFIX: Final = "celery"
 LEASE_TTL_S: Final = 10.0
-"""Until others take over from a failed worker or beat."""
+"""The default time until other processes take over from a failed worker or beat."""
 TIMEOUT_S: Final = 30.0
-"""Of calls.
+"""The default timeout of calls.
 
-Celery has no retries that are safe for every write, so the client has to outlast an election, or members that are
-frozen.
+Celery cannot safely retry every write, so the client itself has to outlast an election, or members that hang.
 """
 
 
@@ -33,7 +32,7 @@ class Address(NamedTuple):
 
 
 _addresses: dict[object, Address] = {}
-"""Their clients also work in forked children, such as the processes of a pool."""
+"""The addresses found so far. Their clients also work in forked children, such as the processes of a pool."""
 
 _NEXT_URL: Final = re.compile(r";\s*(?=[\w+]+://)")
 _HOSTS: Final = re.compile(r"(\s*(\[[^\]]*\]|[^:,]*)(:\d+)?\s*(,|$))*+")
@@ -41,7 +40,7 @@ NOT_ENCODED: Final = (
     "the URL of raftkv is not valid: write raftkv://USER:PASSWORD@HOST:PORT,HOST:PORT/PREFIX, "
     "with %2F for /, %3B for ; and %40 for @ in the password and the prefix"
 )
-"""It quotes nothing: any part of such a URL may belong to the password."""
+"""This message does not quote the URL, because any part of an invalid URL may belong to the password."""
 
 
 class Url(NamedTuple):
@@ -59,7 +58,7 @@ class Url(NamedTuple):
 
 
 def parse(url: str) -> Url:
-    """Raises ConfigError, without the password."""
+    """Split one URL into its parts. Raises ConfigError, whose message never contains the password."""
     scheme, rest = url.split("://", 1) if re.match(r"[\w+]+://", url) else ("raftkv", url)
     if scheme.removeprefix("raftkv+") not in ("raftkv", "http", "https"):
         raise ConfigError(f"the URL must begin with raftkv:// or raftkv+https://, not {scheme}://")
@@ -73,7 +72,7 @@ def parse(url: str) -> Url:
 
 
 def _parse_all(urls: str | Sequence[str]) -> Url:
-    """Several URLs name members of one cluster, and its client changes between them."""
+    """Merge several URLs that name members of one cluster, so that one client fails over between the members."""
     first, *others = map(parse, _NEXT_URL.split(urls) if isinstance(urls, str) else urls)
     if any(other._replace(hosts=first.hosts) != first for other in others):
         raise ConfigError("for results, beat and guard(), several URLs may differ only in their hosts and ports")

@@ -1,8 +1,8 @@
 """Makes kombu know the scheme raftkv:// without an import in the user's program.
 
-kombu has no entry points for transports. It loads those of serializers when it is imported, so this module is one: it
-adds the transport to kombu's table, and registers a serializer without functions. Every program with kombu imports it,
-so it imports nothing else.
+kombu has no entry points for transports, but it loads the entry points of serializers when it is imported. So this
+module poses as a serializer without functions, and adds the transport to kombu's table. Every program that uses kombu
+imports this module, so it must import nothing else.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -1,6 +1,7 @@
-"""The results of Celery's tasks.
+"""The result backend of Celery.
 
-Each is a key that expires by its lease, and a client that asks for one waits at the cluster instead of polling.
+Each result is a key that expires with its lease. A client that waits for a result sends a waiting request instead of
+polling.
 """
 
 from contextlib import contextmanager, suppress
@@ -33,15 +34,15 @@ READS_MAX: Final = 100  # in one transaction
 KEYS_MAX: Final = 1_000  # in one wait
 WAIT_S: Final = 20.0
 RESULTS_PER_S: Final = 2_000
-"""How fast it reads results again that are not ready. One is returned at once, a thousand of them in groups."""
-TEXT_CHARACTERS_MAX: Final = 20_000  # of an error or a traceback that does not fit
+"""Limits the rate at which pending results are read again. A single result is returned at once, many in batches."""
+TEXT_CHARACTERS_MAX: Final = 20_000  # the limit for an error or a traceback in a result that is too large
 MISSED_STATES_MAX: Final = 100
-"""So many states of a task that were replaced between two reads are fetched from the history for `on_message`."""
+"""For `on_message`: the most states of a task that are fetched from the history if they were replaced unread."""
 
 T = TypeVar("T")
 
 _waiting: ContextVar[Deadline | None] = ContextVar("raftkv_result_deadline", default=None)
-"""The deadline of the `get()` for which Celery reads the results of parents at the moment."""
+"""The deadline of the current `get()`. It also applies while Celery reads the results of the task's parents."""
 
 
 @contextmanager
@@ -54,7 +55,7 @@ def _reading_until(deadline: Deadline) -> Iterator[None]:
 
 
 def _shortened(meta: dict[str, Any]) -> dict[str, Any]:
-    """For a state that is too large: without the arguments of `result_extended`, and with a part of an error's text."""
+    """Shrink a state that is too large: drop the arguments of `result_extended`, and cut the error and traceback."""
     shorter = meta | {name: None for name in ("args", "kwargs") if name in meta}
     if isinstance(traceback := meta["traceback"], str) and len(traceback) > TEXT_CHARACTERS_MAX:
         shorter["traceback"] = _cut(traceback)
@@ -70,7 +71,22 @@ def _cut(text: str) -> str:
 
 
 class Backend(Chords):
-    """`result_backend = "raftkv://..."`."""
+    """Celery's result backend for `result_backend = "raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX]"`.
+
+    Celery creates it. Results expire after `result_expires`, `get()` waits without polling, and chords behave as with
+    Redis. During an outage, a task waits until its result is stored, unless `retry_policy` or
+    `result_backend_max_retries` limits that. `result_backend_transport_options` may have `timeout` (seconds for each
+    call, 30 by default), `client_name`, `global_keyprefix`, `retry_policy` and `result_chord_ordered`.
+
+    Args:
+        app: The Celery application.
+        url: The URL of the cluster. Whatever it leaves out comes from the RAFTKV_ environment variables.
+        expires: How long results are kept, in seconds or as a timedelta. None means `result_expires`.
+        **options: Further arguments of Celery's base class.
+
+    Raises:
+        ConfigError: The URL or a TLS setting is invalid.
+    """
 
     supports_autoexpire = True
     supports_failure_expires = True
@@ -92,13 +108,14 @@ class Backend(Chords):
         return self.url if include_password else without_password(self.url or "")
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
-        """For `result_backend_always_retry`. Writing a result again changes nothing."""
+        """Tell `result_backend_always_retry` whether to retry. Writing a result again is harmless."""
         return isinstance(exc, CONNECTION_ERRORS) and not patience.must_give_up()
 
     def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **options: Any) -> None:
-        """Celery 5.6 would record the Reject of a cold shutdown (patience.py) as a failure of the task.
+        """Record the failure of a task, unless it is the Reject that a cold shutdown raises during an outage.
 
-        It is raised again here, so that the worker gives the message back, as Celery 5.7 does.
+        Celery 5.6 would record that Reject as a failure. It is raised again here, so that the worker requeues the
+        message, as Celery 5.7 does.
         """
         if isinstance(exc, Reject) and patience.is_stopping():
             raise exc
@@ -106,7 +123,7 @@ class Backend(Chords):
 
     def _encode(self, data: Any) -> Any:
         if self.encoder is json.dumps:
-            with suppress(Exception):  # kombu raises the error below, as one of its own
+            with suppress(Exception):  # after a failure, the call below raises kombu's own error
                 # A member stores each value twice, so the spaces are left out.
                 return self.content_type, self.content_encoding, json.dumps(data, separators=(",", ":"))
         return super()._encode(data)
@@ -114,7 +131,7 @@ class Backend(Chords):
     # Outages. Requests that are given to these methods must be safe to repeat.
 
     def _patiently(self, what: str, attempt: Callable[[], T]) -> T:
-        """A task waits for the cluster. Other callers, such as a web request, get the error."""
+        """In a task, repeat `attempt` through an outage. Other callers, such as a web request, get the error."""
         return self._patience.repeat(what, attempt) if patience.is_in_task() else attempt()
 
     def _read_until(self, deadline: Deadline, read: Callable[..., T]) -> T:
@@ -154,7 +171,10 @@ class Backend(Chords):
         self._patiently("delete a result", partial(self.kv.delete, self._prefix + key))
 
     def _read(self, names: list[bytes], timeout: float | None = None) -> tuple[int, list[KeyValue | None]]:
-        """A revision before which nothing was missed, and the keys. `timeout` is in seconds, for each request."""
+        """Read the keys. Returns the revision of the first read, after which a wait misses no change, and the pairs.
+
+        `timeout` is in seconds, and applies to each request.
+        """
         revision, pairs = 0, list[KeyValue | None]()
         for start in range(0, len(names), READS_MAX):
             page = names[start : start + READS_MAX]
@@ -162,6 +182,7 @@ class Backend(Chords):
             revision = revision or result.revision
             for name, found in zip(page, result.responses, strict=True):
                 assert isinstance(found, RangeResult), "the answer to Get"
+                # The value did not fit into the answer of the transaction.
                 if found.more and not found.kvs:
                     pairs.append(self.kv.get_kv(name, timeout=timeout))
                 else:
@@ -179,7 +200,7 @@ class Backend(Chords):
         return self._patiently("store a result", partial(self._expiring, self.expires, write))
 
     def _meta_of(self, task_id: str, value: bytes) -> Any:
-        """The id is only in the key. In the value it would take an eighth of the space of a small result."""
+        """Decode a result and add its task id, which is stored only in the key: it would be 1/8 of a small value."""
         return {**self.decode_result(value), "task_id": task_id}
 
     def _get_task_meta_for(self, task_id: str) -> Any:
@@ -203,14 +224,18 @@ class Backend(Chords):
         return result
 
     def _store(self, write: Callable[[], None], state: str) -> None:
-        # The main process of a worker reports, too: tasks that were revoked, or whose process has ended.
+        # The main process of a worker stores states, too: for tasks that were revoked, or whose process has exited.
         if self.kv._was_reached or patience.is_in_task():
             self._patience.repeat("store the state of a task", write, before_task=state == states.STARTED)
         else:
             write()
 
     def _put_unless_succeeded(self, key: bytes, value: str | bytes, lease_id: int) -> None:
-        """The next try of a task can succeed before its RETRY is stored, also between the read and the write here."""
+        """Store a state unless SUCCESS is stored.
+
+        The next try of a task can succeed before the RETRY of the previous try is stored, even between the read and the
+        write here.
+        """
         while True:
             stored = self.kv.get_kv(key)
             if stored is not None and self.decode(stored.value)["status"] == states.SUCCESS:
@@ -233,7 +258,7 @@ class Backend(Chords):
         propagate: bool = True,
     ) -> Any:
         if timeout is not None and (deadline := _waiting.get()) is not None:
-            timeout = deadline.remaining_s  # reading the parents has taken a part of it
+            timeout = deadline.remaining_s  # reading the parents has used a part of the timeout
         result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -249,7 +274,7 @@ class Backend(Chords):
         self._ensure_not_eager()
         deadline = Deadline(timeout)
         meta = None
-        # Most results are written once and soon, so one request waits for the result and brings it.
+        # Most results are written once and soon, so try a single request that waits for the result and returns it.
         first_s = min(interval or 0.5, WAIT_S, deadline.remaining_s)
         if first_s > 0 and on_message is None:
             with suppress(*CONNECTION_ERRORS):
@@ -279,7 +304,7 @@ class Backend(Chords):
         self._ensure_not_eager()
         deadline = Deadline(timeout)
         names = {task_id: self._prefix + self.get_key_for_task(task_id) for task_id in task_ids}
-        seen: dict[str, KeyValue] = {}  # by `on_message`
+        seen: dict[str, KeyValue] = {}  # the last version of each result that `on_message` has received
         iterations = 0
         while True:
             revision, pairs = self._read_until(deadline, partial(self._read, list(names.values())))
@@ -309,7 +334,7 @@ class Backend(Chords):
                     list(names.values())[:KEYS_MAX], until="changed", any=True, after=revision, timeout=limit_s
                 )
             except CONNECTION_ERRORS:
-                continue  # the read finds out whether the cluster is away
+                continue  # the next read shows whether the cluster is unavailable
             clock.sleep(min(interval or 0.5, len(names) / RESULTS_PER_S, deadline.remaining_s))
 
     def _states_since(self, seen: KeyValue | None, newest: KeyValue, deadline: Deadline) -> list[KeyValue]:
@@ -324,7 +349,10 @@ class Backend(Chords):
 
 
 def _with_deadline(get: Callable[..., T]) -> Callable[..., T]:
-    """`get()` reads the parents of a result before it tells the backend its timeout, and Celery has no hook there."""
+    """Wrap `AsyncResult.get` to set `_waiting`.
+
+    `get()` reads the parents of a result before it tells the backend its timeout, and Celery has no hook there.
+    """
 
     @wraps(get)
     def call(result: Any, timeout: float | None = None, *args: Any, **options: Any) -> T:

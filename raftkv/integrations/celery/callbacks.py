@@ -1,6 +1,7 @@
-"""How the transport publishes the callback of a chord: once, and also if all results do not fit into one message.
+"""How the transport publishes the callback of a chord: exactly once, even if the results do not fit into one message.
 
-The body of such a message is stored in pieces, below PREFIX/l/. They expire, because a message can be delivered again.
+The body of a large message is stored in pieces below PREFIX/l/. The pieces expire instead of being deleted, because a
+message can be delivered again.
 """
 
 from contextlib import contextmanager
@@ -19,13 +20,13 @@ from raftkv.integrations.celery import pieces
 from raftkv.integrations.celery.result_leases import commit, put_or_reserve
 
 BODY: Final = "raftkv_body"
-"""The header of a message whose body is in pieces: their digest, and their lifetime in seconds."""
+"""The header of a message whose body is stored in pieces. It holds their digest, and their lifetime in seconds."""
 
 logger = get_logger(__name__)
 
 
 class Once:
-    """Writes each message together with a marker, so that another attempt, of any worker, skips it."""
+    """Writes each message in one transaction with a marker key, so that a later attempt by any worker skips it."""
 
     def __init__(
         self, kv: raftkv.Client, markers: bytes, lease_id: int, unfinished: Compare, body_ttl_s: float
@@ -39,7 +40,7 @@ class Once:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Applies to the tasks that this thread sends in the block."""
+        """Route the tasks that this thread sends within the block through this object."""
         token = _once.set(self)
         try:
             yield
@@ -63,7 +64,7 @@ _once: ContextVar[Once | None] = ContextVar("raftkv_chord", default=None)
 
 
 def is_callback(message: dict[str, Any]) -> bool:
-    """Whether a chord sends this message, or it is the retry of a large callback, which keeps the headers."""
+    """Whether a chord sends this message, or it retries a large callback, whose headers a retry keeps."""
     headers = message.get("headers") or ()
     return "task" in headers and (BODY in headers or _once.get() is not None)
 
@@ -91,7 +92,7 @@ def publish(
 
 
 class Message(virtual.Message):
-    """Reads its body if that is in pieces."""
+    """A message that loads its body from the cluster if the body is stored in pieces."""
 
     def __init__(self, payload: dict[str, Any], channel: Any = None, **options: Any) -> None:
         if not payload.get("body") and BODY in (headers := payload.get("headers") or {}):

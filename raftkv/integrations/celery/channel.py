@@ -31,7 +31,7 @@ logger = get_logger(__name__)
 
 
 def _rpc_expires_s(queue: str, message: dict[str, Any]) -> float | None:
-    """`result_expires`, if the message is a result of the backend rpc://. Nobody may ever read it."""
+    """Return `result_expires` if the message is a result of the backend rpc://, which may never be consumed."""
     if "celery.backends.rpc" not in sys.modules or not messages.is_rpc_result(queue, message):
         return None
     from celery import current_app
@@ -41,7 +41,7 @@ def _rpc_expires_s(queue: str, message: dict[str, Any]) -> float | None:
 
 
 class QoS(virtual.QoS):
-    """Passes everything on to the channel's puller, which knows what the cluster holds for it."""
+    """Forwards the prefetch count and acknowledgements to the channel's puller, which tracks the held messages."""
 
     channel: "Channel"
 
@@ -69,7 +69,7 @@ class QoS(virtual.QoS):
         self._flush_if_polled()
 
     def _flush_if_polled(self) -> None:
-        """A program that polls may end at once, or look for the message that it has given back."""
+        """Settle at once for a program that polls: it may exit next, or look for the message that it has requeued."""
         if self.channel.is_polled:
             self.channel.puller.flush()
 
@@ -81,14 +81,14 @@ class QoS(virtual.QoS):
 
 
 class Channel(virtual.Channel):
-    """See virtual.Channel."""
+    """A virtual channel of kombu whose queues and bindings are keys in the cluster. receiver.py lists the keys."""
 
     QoS = QoS
     Message = callbacks.Message
     connection: Any
-    """The transport, as kombu names it."""
+    """The transport, which kombu calls the channel's connection."""
     supports_fanout = True
-    body_encoding = None  # msgpack holds bytes
+    body_encoding = None  # msgpack can store bytes, so bodies need no base64
     confirm_publish = True
     is_polled = False
     from_transport_options = (*virtual.Channel.from_transport_options, "confirm_publish")
@@ -103,7 +103,7 @@ class Channel(virtual.Channel):
 
     @cached_property
     def puller(self) -> Puller:
-        """What takes messages for this channel."""
+        """The object that takes messages from the cluster for this channel. It is created on first use."""
         puller = Puller(self.connection.receiver)
         self.connection.receiver.add(puller)
         puller.set_prefetch_count(self.qos.prefetch_count)
@@ -114,6 +114,7 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> Any:
         if is_transient(message):
             self._refresh_briefly(exchange)
+        # Remote control (pidbox) cannot use Celery's compression settings, so a large message is compressed here.
         if exchange and exchange.endswith(".pidbox") and len(message["body"]) > BYTES_MAX:
             messages.compress(message)
             try:
@@ -135,6 +136,7 @@ class Channel(virtual.Channel):
     def _put(
         self, queue: str, message: dict[str, Any], _publish_batch: PublishBatch | None = None, **options: Any
     ) -> None:
+        # The key sorts by priority, then by time. The random suffix keeps the keys of different senders apart.
         order = b"%d%016x%s" % (
             self._get_message_priority(message, reverse=True),
             time_ns() // 1000,
@@ -163,7 +165,8 @@ class Channel(virtual.Channel):
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         held = self.puller.held.get(delivery_tag) if requeue and "celery.backends.rpc" in sys.modules else None
         if held is not None:
-            # rpc:// gives a result back whenever its state is read. A message that moves back has no lease.
+            # rpc:// requeues a result whenever its state is read. A normal requeue would drop the lease, so the result
+            # is published again with a lease, and the held message is acknowledged.
             _, name, order = held.key.rsplit(b"/", 2)
             queue = unquote(name.decode())
             if expires_s := _rpc_expires_s(queue, unpack(Delivery(queue, held.value, delivery_tag))):
@@ -190,7 +193,7 @@ class Channel(virtual.Channel):
         elif queue not in self.connection.queues:
             kv, key = self._kv, self._prefix(b"d", queue)[:-1]
             if kv.get(key) is None:
-                with suppress(errors.NoSpace):  # workers have to start, to empty the queues
+                with suppress(errors.NoSpace):  # workers must be able to start, because they empty the queues
                     kv.put(key, b"")
         self.connection.queues.add(queue)
 
@@ -205,7 +208,7 @@ class Channel(virtual.Channel):
         kv, bindings = self._kv, self._prefix(b"b")
         if queue in self._transient or kv.get(self._prefix(b"d", queue)[:-1]) is not None or self._size(queue):
             return True
-        # Queues of other connections that end with their consumer, and those of workers up to 0.3.2, have only these.
+        # Transient queues of other connections, and queues of workers up to version 0.3.2, exist only as bindings.
         return any(pair.key[len(bindings) :].split(b"/")[1:2] == [part(queue)] for pair in kv.get_prefix(bindings))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
@@ -253,7 +256,11 @@ class Channel(virtual.Channel):
         return table
 
     def _refresh_briefly(self, exchange: str) -> None:
-        """Events are sent by the loop that ends tasks and the worker. In an outage they go by the last bindings."""
+        """Refresh the cached bindings with a short timeout. In an outage, keep the cached bindings.
+
+        Events are sent from the worker's event loop, which must not block: it also ends tasks and shuts the worker
+        down.
+        """
         if (known := self.connection.tables.get(exchange)) is not None:
             try:
                 self._table(exchange, BRIEF_S)
@@ -311,7 +318,10 @@ class Channel(virtual.Channel):
             starts.install()
 
     def _warn_of_older_messages(self, queue: str) -> None:
-        """Versions up to 0.3.2 ignore `global_keyprefix`. Their messages cannot be told from another project's."""
+        """Warn of messages outside `global_keyprefix`, which versions up to 0.3.2 ignore.
+
+        They are not consumed, because they cannot be told from the messages of another project.
+        """
         own = key_prefix(self.connection.client.transport_options)
         if own and queue not in self._transient:
             shared = self._root.removesuffix(own) + b"q/" + part(queue) + b"/"
@@ -346,6 +356,6 @@ class Channel(virtual.Channel):
         if message is not None and no_ack:
             self.puller.ack(message.delivery_tag)
             self.puller.flush()
-        elif message is not None and queue not in self._transient:  # senders poll such queues for their results
+        elif message is not None and queue not in self._transient:  # senders poll transient queues for their results
             self.connection.receiver.keep_while_blocked()
         return message

@@ -1,11 +1,12 @@
 """Chords and saved groups of the result backend. They behave as with Celery's backend for Redis.
 
-Workers of all versions share these keys: the saved header, SIZE (chord-unlock-GROUP), and SIZE/TASK for each part that
-has returned, so that a part which runs again counts once. The other keys are below chords/SIZE/: `state`, and in
-`data/` the results of parts, the parts that were added, and markers of sent messages.
+A *part* is a task of a chord's header. Workers of all versions share these keys: the saved header, SIZE
+(chord-unlock-GROUP), and SIZE/TASK for each part that has returned, so that a part which runs again counts once. The
+other keys are below chords/SIZE/: `state`, and in `data/` the results of parts, the parts that were added, and the
+markers of sent messages.
 
-New keys of a chord get the lease of its `state`. Parts renew it, and those in `data/leases/`, which the chord had until
-they were full. The last part sends the callback and deletes the keys.
+New keys of a chord get the lease of its `state`. Each part renews that lease, and the chord's earlier leases that
+reached their limit of keys, which `data/leases/` lists. The last part sends the callback and deletes the keys.
 """
 
 from contextlib import ExitStack, contextmanager, suppress
@@ -45,7 +46,7 @@ from raftkv.integrations.celery.result_leases import commit, put_or_reserve
 
 DAY_S: Final = 86_400.0
 DONE_S: Final = 300.0
-"""How long a finished chord ignores parts that run again. Later ones leave keys that expire like an abandoned chord."""
+"""How long a finished chord ignores parts that run again. A later part leaves keys, which expire eventually."""
 OPEN: Final = b"open"
 DONE: Final = b"done"
 
@@ -69,7 +70,7 @@ class Chords(KeyValueStoreBackend):
     _prefix: bytes
     _patience: patience.Patience
     _last_lease_id = 0
-    """Of the last chord. The next part usually has the same one, which saves it a request."""
+    """The lease of the last chord used. The next part usually has the same lease, which saves a request."""
 
     @cached_property
     def _chord_leases(self) -> pieces.Leases:
@@ -106,12 +107,12 @@ class Chords(KeyValueStoreBackend):
         _generated.set_size(str(group_id), chord_size)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        """A running part adds one more."""
+        """Add a part to a running chord. One of its parts calls this."""
         chord = _Chord(self, group_id)
         self._as_sender(chord, partial(chord.add, result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        """Count a part, and send the callback if it was the last one. Waits while the cluster is away."""
+        """Count a part, and send the callback if it was the last one. Waits while the cluster is unavailable."""
         if not request.group or not request.id:
             return
         chord = _Chord(self, request.group)
@@ -120,7 +121,11 @@ class Chords(KeyValueStoreBackend):
             self._through_outages(chord, partial(chord.finish, request.chord))
 
     def _as_sender(self, chord: "_Chord", step: Callable[[], Any]) -> None:
-        """A program gets the error and can try again. In a worker the rest of the workflow would be lost."""
+        """Run a step of sending a chord.
+
+        A task repeats the step through outages, because the rest of its workflow would be lost otherwise. Any other
+        program gets the error, and can try again.
+        """
         if patience.is_in_task():
             self._through_outages(chord, step)
         else:
@@ -131,6 +136,7 @@ class Chords(KeyValueStoreBackend):
             try:
                 return chord.with_room(step)
             except Exception as error:
+                # `Patience` repeats only temporary errors, so report a lost lease or lock, or a compaction, as one.
                 if _is_passing(error) and not patience.can_repeat(error):
                     raise OutcomeUnknown(str(error)) from error
                 raise
@@ -186,7 +192,7 @@ class _Chord:
         self._full_leases = self._data + b"leases/"
 
     def _commit(self, conditions: list[Any], then: Iterable[Any], otherwise: Iterable[Any] = ()) -> Any:
-        """A full cluster accepts the transaction from its reserve: a chord that ends frees its keys."""
+        """Commit a transaction. A full cluster accepts it from its reserve, because a finished chord frees its keys."""
         try:
             return self._kv.txn().if_(*conditions).then(*then).else_(*otherwise).commit()
         except NoSpace:
@@ -202,6 +208,7 @@ class _Chord:
             self._backend._chord_leases.use(partial(self._move, self._backend._last_lease_id))
 
     def _move(self, full_id: int, lease_id: int) -> None:
+        """Move the chord's state from a full lease to `lease_id`, and list the full lease for renewal."""
         if lease_id == full_id or self._kv.get(self._full_leases + b"%d" % lease_id) is not None:
             raise TooManyKeys("the chord has filled this lease")
         self._backend._chord_leases.renew(full_id)
@@ -209,7 +216,10 @@ class _Chord:
         commit(self._kv, [Lease(self._state) == full_id], Put(self._state, OPEN, lease=lease_id), noted)
 
     def open(self, again: bool = False) -> int | None:
-        """The chord's lease, or None if it is done. `again`: a frozen chord is sent once more, with the same id."""
+        """Renew and return the chord's lease, or return None if the chord is done.
+
+        With `again`, a finished chord is reopened: a frozen chord can be sent once more, with the same id.
+        """
         leases = self._backend._chord_leases
         state = leases.use(self._create) if again else self._kv.get_kv(self._state) or leases.use(self._adopt)
         if state.value == DONE:
@@ -224,7 +234,10 @@ class _Chord:
         return created.responses[-1].kvs[0]
 
     def _adopt(self, lease_id: int) -> Any:
-        """A sender before 0.3.3 writes no state, and its keys expire with the results."""
+        """Create the state of a chord whose sender is older than version 0.3.3 and wrote none.
+
+        The keys of such a sender would expire with the results, so they move to the chord's lease.
+        """
         for key in (self._header, self._size):
             if (pair := self._kv.get_kv(key)) is not None:
                 unchanged = ModRevision(key) == pair.mod_revision, missing(self._state)
@@ -234,7 +247,7 @@ class _Chord:
         return created.responses[-1].kvs[0]
 
     def save_header(self, header: bytes) -> None:
-        """It has the structure of nested groups, and workers before 0.3.3 need it to find the results."""
+        """Save the header. It has the structure of nested groups, and workers before 0.3.3 find the results by it."""
         lease_id, folder = self.open(again=True) or 0, self._backend._group_pieces(self.group_id)
         try:
             put_or_reserve(self._kv, self._header, header, lease_id)
@@ -276,6 +289,7 @@ class _Chord:
                 for each in (lease_id, *(int(pair.key.rpartition(b"/")[2]) for pair in stored.responses[-1].kvs)):
                     self._backend._chord_leases.renew(each)
                 return _is_complete(*stored.responses[2:-1])
+            # The write was refused: the part was counted before, the chord has another lease, or it is not open.
             counted, earlier = stored.responses[:2]
             if counted.kvs:
                 if not earlier.kvs or any(pair.key == results + position for pair in earlier.kvs):
@@ -320,7 +334,10 @@ class _Chord:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """A part may run again elsewhere. Without space or a lease for the lock, the markers prevent a repetition."""
+        """Hold the chord's lock, because a part may run again on another worker at the same time.
+
+        If the cluster has no space or no lease for the lock, go on without it: the markers still prevent duplicates.
+        """
         with ExitStack() as stack:
             try:
                 stack.enter_context(self._kv.lock(self._lock, timeout=0))
@@ -380,7 +397,7 @@ class _Chord:
         return results
 
     def _read(self, task_ids: list[str]) -> list[Part]:
-        """Parts from the usual results of their tasks."""
+        """Build parts from the ordinary results of their tasks."""
         if not task_ids:
             return []
         with allow_join_result():
@@ -392,13 +409,13 @@ class _Chord:
 
 
 class _GeneratedHeaders:
-    """Learns the ids of a header that is a generator from its messages, and saves them before the last one is sent.
+    """Collects the task ids of a header that is a generator from its messages, and saves them before the last is sent.
 
-    Workers before 0.3.3 need them. Asking Celery for them would exhaust the generator before the first part is sent.
+    Workers before 0.3.3 need the ids. Asking Celery for them would exhaust the generator before the first part is sent.
     """
 
     HEADERS_MAX: Final = 1_000
-    """A generator that raises leaves its entry behind."""
+    """The limit of entries. It is needed because a generator that raises leaves its entry behind."""
 
     def __init__(self) -> None:
         self._headers: dict[str, tuple[dict[str, None], set[str], Callable[[list[str]], None]]] = {}
@@ -439,7 +456,7 @@ _generated = _GeneratedHeaders()
 
 
 def _members(signatures: Any) -> Iterator[tuple[str, str]]:
-    """The group and the id of the tasks that follow a message: the end of a chain is the part of a chord."""
+    """Yield the group id and task id of the tasks that follow a message: a chord's part can be the end of a chain."""
     if isinstance(signatures, list | tuple):
         for each in signatures:
             yield from _members(each)

@@ -1,7 +1,7 @@
-"""What Celery and kombu offer no interface for: URLs with several members, and mingle and gossip.
+"""Patches for what Celery and kombu have no interface for: URLs with several members, and mingle and gossip.
 
-kombu parses a URL itself when it fails over and when it hides a password, and fails at several members. So those
-functions are wrapped. The wrappers pass the URLs of all other brokers on unchanged.
+kombu parses a URL itself when it fails over and when it hides a password, and cannot parse a URL with several members.
+So those functions are wrapped. The wrappers pass the URLs of all other brokers on unchanged.
 """
 
 import sys
@@ -29,7 +29,10 @@ def _is_ours(url: object) -> bool:
 
 
 def _move_login(connection: Any) -> None:
-    """`hostname` becomes a URL without the login. Celery shows `hostname`, and hides `password`. Raises ConfigError."""
+    """Move the login from the URL in `hostname` to `userid` and `password`. Raises ConfigError.
+
+    Celery shows `hostname` in its output, but hides `password`.
+    """
     text = connection.hostname or ""
     url = parse(text.strip())
     if "://" not in text:
@@ -47,7 +50,7 @@ def _move_login(connection: Any) -> None:
 
 
 def adopt(connection: Any) -> None:
-    """Take the passwords out of all that a connection of kombu shows. Raises ConfigError."""
+    """Remove the passwords from everything that a kombu connection displays. Raises ConfigError."""
     if any("@" in url and "://" not in url for url in connection.alt):
         raise ConfigError(NOT_ENCODED)  # kombu has split the URL at a semicolon in the password
     _move_login(connection)
@@ -60,7 +63,10 @@ def adopt(connection: Any) -> None:
 
 
 def hosts_of_all_urls(connection: Any) -> str:
-    """The hosts of its URLs if these differ in nothing else, and so name members of one cluster. Otherwise empty."""
+    """Return the hosts of the connection's URLs if the URLs differ only in their hosts, otherwise an empty string.
+
+    Such URLs name members of one cluster.
+    """
     texts = [url.url.strip() for url in connection.alt]
     if len(texts) < 2 or not _is_ours(texts[0]) or not all(_is_ours(text) or "://" not in text for text in texts):
         return ""
@@ -71,7 +77,10 @@ def hosts_of_all_urls(connection: Any) -> str:
 
 
 def allow_mingle_and_gossip() -> None:
-    """A worker asks for the transport just before it looks into these tables. Other programs do not load them."""
+    """Add raftkv to the transports that support mingle and gossip.
+
+    A worker creates the transport just before it checks these lists. Other programs do not load these modules.
+    """
     for module, step in (("mingle", "Mingle"), ("gossip", "Gossip")):
         if loaded := sys.modules.get(f"celery.worker.consumer.{module}"):
             getattr(loaded, step).compatible_transports.add("raftkv")

@@ -8,9 +8,9 @@ from raftkv.integrations.celery.receiver import Delivery
 
 
 class Inbox:
-    """What the receiver delivers, for the thread that consumes.
+    """A queue of the receiver's deliveries and errors, for the consuming thread.
 
-    Its descriptor is readable while there is something, for Celery's event loop.
+    Its file descriptor is readable while the queue has items, so that Celery's event loop can wait for it.
     """
 
     def __init__(self) -> None:
@@ -27,11 +27,11 @@ class Inbox:
         self._signal()
 
     def get(self, timeout: float | None) -> Delivery | BaseException:
-        """Raises Empty."""
+        """Return the next item, waiting up to `timeout` seconds. Raises Empty."""
         return self._queue.get(timeout != 0, timeout)
 
     def take_all(self) -> list[Delivery | BaseException]:
-        """Everything that is there now."""
+        """Remove and return all items, without waiting."""
         if self._is_signalled:
             self._reader.recv(16)
             self._is_signalled = False
@@ -51,5 +51,5 @@ class Inbox:
     def _signal(self) -> None:
         if not self._is_signalled:
             self._is_signalled = True
-            with suppress(OSError):  # it was closed
+            with suppress(OSError):  # the inbox was closed
                 self._writer.send(b"1")

@@ -1,7 +1,8 @@
-"""Renews the leases of consumers while a task keeps the GIL or blocks gevent, by a lease process.
+"""Renews the leases of consumers from a helper process, even while a task holds the GIL or blocks gevent.
 
-The client's option `lease_process` does not fit. Senders and the children of a pool share the client and need no
-process, and its leases count as lost after an outage, although none ends while the cluster has no leader.
+The client's option `lease_process` does not fit, for two reasons. Senders and the children of a pool share the client,
+and need no helper process. And with that option a lease counts as lost after an outage, although no lease expires while
+the cluster has no leader.
 """
 
 from functools import cache
@@ -21,7 +22,7 @@ logger = get_logger(__name__)
 
 
 def lease_process_of(client: "Client") -> LeaseProcess | None:
-    """The one that all connections of this process share. None if there can be none."""
+    """Return the helper process that all connections of this process share, or None if none can be started."""
     return _lease_process(client, fork.generation)
 
 

@@ -1,4 +1,4 @@
-"""How messages are stored, also those with values that msgpack refuses, and large ones of remote control."""
+"""How messages are encoded, including values that msgpack refuses and large messages of remote control."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from kombu.utils.json import JSONEncoder, object_hook
 from raftkv.integrations.celery.receiver import DELIVERED_AGAIN, FRESH, Delivery
 
 TRANSIENT: Final = 1
-"""A delivery mode: the message may be lost. So are events, remote control and replies."""
+"""The delivery mode of a message that may be lost. Events, remote control and its replies use it."""
 _AS_JSON: Final = "__raftkv_json__"
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _QUEUE_OF_CLIENT: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -20,7 +20,7 @@ _default = JSONEncoder().default
 
 
 def pack(message: dict[str, Any]) -> bytes:
-    """The value of a message's key."""
+    """Encode a message as the value of its key."""
     try:
         packed: bytes = msgpack.packb(message, default=_default)
     except (UnicodeEncodeError, OverflowError, TypeError):
@@ -29,7 +29,7 @@ def pack(message: dict[str, Any]) -> bytes:
 
 
 def unpack(delivery: Delivery) -> dict[str, Any]:
-    """The message as kombu knows it."""
+    """Decode a delivery into a message in kombu's form."""
     again = delivery.value.startswith(DELIVERED_AGAIN)
     message: dict[str, Any] = msgpack.unpackb(delivery.value[1:], object_hook=restored, strict_map_key=False)
     message["properties"]["delivery_tag"] = delivery.tag  # a message in two queues would have one tag otherwise
@@ -41,18 +41,21 @@ def unpack(delivery: Delivery) -> dict[str, Any]:
 
 
 def is_transient(message: dict[str, Any]) -> bool:
-    """Whether it may be lost."""
+    """Whether the message may be lost."""
     return bool(message["properties"].get("delivery_mode") == TRANSIENT)
 
 
 def packable(value: Any, name: object = None) -> Any:
-    """A copy in which JSON holds what msgpack cannot: file names that are not UTF-8, and integers above 64 bits."""
+    """Return a copy that uses JSON where msgpack fails: for file names that are not UTF-8, and very large integers.
+
+    msgpack stores integers of at most 64 bits.
+    """
     if isinstance(value, dict):
         return {_escaped(key) if isinstance(key, str) else key: packable(each, key) for key, each in value.items()}
     if isinstance(value, list | tuple):
         return [packable(each) for each in value]
     if isinstance(value, str) and _SURROGATE.search(value):
-        # Celery only shows these two. As text, workers of all versions can read them.
+        # Celery only displays these two headers. They stay text, so that workers of all versions can read them.
         return _escaped(value) if name in ("argsrepr", "kwargsrepr") else {_AS_JSON: json.dumps(value)}
     if isinstance(value, int) and not -(2**63) <= value < 2**64:
         return {_AS_JSON: json.dumps(value)}
@@ -69,19 +72,22 @@ def _escaped(text: str) -> str:
 
 
 def is_task(message: dict[str, Any]) -> bool:
-    """The first version of Celery's protocol has no headers, only these properties."""
+    """Whether the message is a task. Version 1 of Celery's protocol has no headers, only these two properties."""
     return "task" in message["headers"] or {"reply_to", "correlation_id"} <= message["properties"].keys()
 
 
 def is_rpc_result(queue: str, message: dict[str, Any]) -> bool:
-    """Whether it has the form of a result of the backend rpc://, which names its queues by UUIDs."""
+    """Whether the message looks like a result of the backend rpc://, which names its queues by UUIDs."""
     return (
         not is_task(message) and "correlation_id" in message["properties"] and bool(_QUEUE_OF_CLIENT.fullmatch(queue))
     )
 
 
 def compress(message: dict[str, Any]) -> None:
-    """kombu reverses it by the header. With bzip2, the 50,000 revoked ids that mingle may send fit into 1 MiB."""
+    """Compress the body, and set the header by which kombu decompresses it.
+
+    With bzip2, the 50,000 revoked ids that mingle may send fit into 1 MiB.
+    """
     if "compression" not in message["headers"]:
         message["body"], message["headers"]["compression"] = compression.compress(message["body"], "bzip2")
 

@@ -15,7 +15,7 @@ _RETRY_OPTIONS: Final = ("max_retries", "interval_start", "interval_step", "inte
 _RETRY_HOOKS: Final = ("errback", "callback", "retry_errors", "on_revive")
 _OWN_OPTIONS: Final = ("confirm_publish", "confirm_ack", "lease_ttl", "timeout", "global_keyprefix", "client_name")
 BROKER_OPTIONS: Final = (*_OWN_OPTIONS, "body_encoding", "deadletter_queue", *_RETRY_OPTIONS, *_RETRY_HOOKS)
-"""The `broker_transport_options` that are honoured. kombu reads those of retries, and copies retry policies there."""
+"""The `broker_transport_options` that are honoured. kombu itself reads the retry options, and copies policies here."""
 
 _WITHOUT_EFFECT: Final = {
     "visibility_timeout ack_emulation unacked_key unacked_index_key unacked_mutex_key unacked_mutex_expire "
@@ -62,17 +62,19 @@ def _warn_once(text: str) -> None:
 
 
 def key_prefix(options: Mapping[str, Any] | None) -> bytes:
-    """What the broker's `global_keyprefix` adds behind the prefix of the URL, where the user's rights hold.
+    """Return what the broker's `global_keyprefix` adds to the keys.
 
-    A backend does not need it: Celery puts its `global_keyprefix` into the names of results.
+    It comes after the prefix of the URL, so that the user's permissions still cover the keys. A backend does not need
+    it, because Celery puts its `global_keyprefix` into the names of results.
     """
     name = (options or {}).get("global_keyprefix")
     return b"@" + quote(name, safe=":").encode() + b"/" if name else b""
 
 
 def tls_from(use_ssl: Any, base: Tls | None = None) -> Tls | None:
-    """`base` with the changes of `broker_use_ssl` or `redis_backend_use_ssl`: True, or a dict with the keys of Redis or
-    AMQP. Raises ConfigError for a key that cannot be honoured.
+    """Return `base` with the changes that `broker_use_ssl` or `redis_backend_use_ssl` asks for.
+
+    The setting is True, or a dict with the keys of Redis or AMQP. Raises ConfigError for a key that cannot be honoured.
     """
     if not use_ssl:
         return base

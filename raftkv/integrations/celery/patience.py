@@ -1,4 +1,4 @@
-"""How long a worker repeats a request that belongs to a task, while the cluster is away or full.
+"""How long a worker repeats a request that belongs to a task, while the cluster is unavailable or full.
 
 Celery records a task as failed if its result cannot be stored or its successor cannot be sent. So these requests are
 repeated until they succeed, unless the application has set a limit or the worker shuts down cold.
@@ -35,7 +35,7 @@ def _on_shutdown(how: str = "Warm", **_: Any) -> None:
 
 
 def watch_for_shutdown() -> None:
-    """Does nothing in other programs than workers."""
+    """In a worker, subscribe to Celery's shutdown signal. In other programs, do nothing."""
     if "celery.apps.worker" in sys.modules:
         sys.modules["celery.signals"].worker_shutting_down.connect(_on_shutdown)
 
@@ -91,14 +91,14 @@ class Patience(NamedTuple):
 
     @classmethod
     def of(cls, policy: Mapping[str, Any]) -> "Patience":
-        """By a `retry_policy`."""
+        """Make the limits from a `retry_policy`."""
         return cls(**{name: policy[name] for name in cls._fields if policy.get(name) is not None})
 
     def repeat(self, what: str, attempt: Callable[[], T], *, before_task: bool = False) -> T:
-        """Return what `attempt` returns. `what` it does, for the log.
+        """Repeat `attempt` through an outage, and return its result. `what` describes the attempt for the log.
 
-        Raises its last error at a limit. In a task at a cold shutdown it raises Reject instead, so that Celery
-        records no failure, and a task with `acks_late` runs again.
+        Raises the last error when a limit is reached. In a task during a cold shutdown it raises Reject instead, so
+        that Celery records no failure, and a task with `acks_late` runs again.
 
         A soft time limit does not end the wait once the task's function has returned, so that its result and successors
         are kept. `before_task` says that the function has not begun yet; then the limit ends the wait.
@@ -108,7 +108,7 @@ class Patience(NamedTuple):
         except Exception as error:
             if before_task or not _is_soft_limit_of_ended_task(error):
                 raise
-        return self._repeat(what, attempt)  # the limit is raised only once
+        return self._repeat(what, attempt)  # Celery raises the soft time limit only once
 
     def _repeat(self, what: str, attempt: Callable[[], T]) -> T:
         begun, retries, log = clock.monotonic(), count(), None
@@ -137,7 +137,7 @@ class Patience(NamedTuple):
 
 
 def for_messages(request: Callable[P, T]) -> Callable[P, T]:
-    """Decorates a step of sending a message. A task repeats it, unless the application has own settings for that."""
+    """Decorate a step of sending a message, so that a task repeats it unless the application configures retries."""
 
     @wraps(request)
     def call(*args: P.args, **options: P.kwargs) -> T:
@@ -152,7 +152,7 @@ def for_messages(request: Callable[P, T]) -> Callable[P, T]:
 
 
 def of_results(conf: Any) -> Patience:
-    """By the settings of the result backend."""
+    """Make the limits from the settings of the result backend."""
     patience = Patience.of(conf.result_backend_transport_options.get("retry_policy") or {})
     limit = conf.result_backend_max_retries
     if conf.result_backend_always_retry:

@@ -17,16 +17,20 @@ from raftkv.integrations.celery.result_leases import put_or_reserve
 TOO_LARGE: Final = (ValueTooLarge, RequestTooLarge)
 PIECE_BYTES: Final = 512 * 1024
 REFERENCE: Final = b"\0pieces:"
-"""Begins a value that stands for pieces. Their digest follows."""
+"""The start of a value that refers to pieces. The digest of the data follows."""
 SLOT: Final = 0.05
-"""The part of its lifetime for which a lease gets new keys, and after which a process renews it again."""
+"""The fraction of its lifetime for which a lease gets new keys, and after which a process renews it again."""
 RENEWALS_MAX: Final = 1_000
 
 T = TypeVar("T")
 
 
 class Leases:
-    """The keys of a purpose that any process writes in one slot of time share a lease, until it is full."""
+    """Leases for expiring keys of one purpose, which all processes share.
+
+    The id of a lease is derived from the purpose and the current slot of time, so processes agree on it without a
+    request. When a lease has reached its limit of keys, the next id of that slot is used.
+    """
 
     def __init__(self, kv: raftkv.Client, purpose: bytes, ttl_s: float) -> None:
         self._kv = kv
@@ -35,7 +39,7 @@ class Leases:
         self._renewed_at: dict[int, float] = {}
 
     def use(self, write: Callable[[int], T]) -> T:
-        """Call `write` with a lease that lasts for at least `ttl_s` from now, or with 0 if that is 0."""
+        """Call `write` with the id of a lease that lasts at least `ttl_s` from now, or with 0 if `ttl_s` is 0."""
         if not self.ttl_s:
             return write(0)
         slot, number = clock.time() // (self.ttl_s * SLOT), 0
@@ -74,7 +78,7 @@ def store(kv: raftkv.Client, folder: bytes, data: bytes, lease_id: int) -> bytes
 
 
 def load(kv: raftkv.Client, folder: bytes, value: bytes) -> bytes:
-    """The data that a value is or refers to. Raises LookupError if pieces are missing."""
+    """Return `value` itself, or the data that it refers to. Raises LookupError if pieces are missing."""
     if not value.startswith(REFERENCE):
         return value
     digest = value.removeprefix(REFERENCE)

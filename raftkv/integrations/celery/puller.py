@@ -1,4 +1,4 @@
-"""Takes messages for one channel as its consumers have room, and settles them."""
+"""Takes messages for one channel when its consumers have room, and settles them: deletes or requeues them."""
 
 import asyncio
 from collections import deque
@@ -12,9 +12,9 @@ from raftkv.errors import NoSpace
 from raftkv.integrations.celery import room
 from raftkv.integrations.celery.receiver import OUTAGE_S, Delivery, Receiver, lost_error, part
 
-KEYS_MAX: Final = 100  # that one request takes or deletes
-FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the watch ends
-AHEAD_MAX: Final = 1_000  # messages that a channel without a prefetch count has taken and its consumer has not seen
+KEYS_MAX: Final = 100  # the most keys that one request takes or deletes
+FOUND_MAX: Final = 200  # a watch ends when it knows of more free messages than this
+AHEAD_MAX: Final = 1_000  # without a prefetch count: the most messages that are taken but not yet seen by the consumer
 BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.016
 PAUSE_S: Final = 0.005
@@ -30,9 +30,9 @@ class Source:
         self.prefix = prefix
         self.no_ack = no_ack
         self.watch: asyncio.Task[None] | None = None
-        """While the queue is short. Without it, the worker expects messages."""
+        """The task that watches the queue while it is short. Without a watch, the queue is assumed to have messages."""
         self.found: dict[bytes, int] = {}
-        """The messages that the watch knows of: by id, the revision since which each is free."""
+        """The free messages that the watch has reported: for each id, the revision at which it became free."""
 
     @property
     def may_have_messages(self) -> bool:
@@ -44,7 +44,7 @@ class Puller:
 
     def __init__(self, receiver: Receiver) -> None:
         self.held: dict[str, KeyValue] = {}
-        """By delivery tag: delivered, or soon, and not acknowledged."""
+        """The messages that were taken and not yet acknowledged, by delivery tag."""
         self._receiver = receiver
         self._prefetch_count = 0
         self._sources: dict[str, Source] = {}
@@ -57,13 +57,13 @@ class Puller:
         self._is_settling = False
         self._is_woken = False
         self._backoff_s = 0.0
-        """Grows while other workers are faster.
+        """The longest random delay after a wake-up. It grows while other workers take the messages first.
 
-        Each new message wakes all of them, and an empty `take` is a write, too.
+        Each new message wakes all workers, and a `take` that finds nothing is still a write.
         """
         self._task: asyncio.Task[None] | None = None
 
-    # In any thread.
+    # These methods may be called from any thread.
 
     def consume(self, queue: str, no_ack: bool) -> None:
         """Begin to take messages of a queue."""
@@ -74,18 +74,18 @@ class Puller:
         self._receiver.call(lambda: self._cancel(queue))
 
     def ack(self, tag: str) -> None:
-        """The message is done, and deleted with the next turn."""
+        """Acknowledge a message. It is deleted in the next turn of the puller's loop."""
         if (held := self.held.pop(tag, None)) is not None:
             self._done.append(held)
             self.wake_up()
 
     def forget(self, tag: str) -> None:
-        """The process that runs the message's task deletes it."""
+        """Stop tracking a message without deleting it, because the process that runs its task deletes it."""
         if self.held.pop(tag, None) is not None:
             self.wake_up()
 
     def on_seen(self, tag: str) -> None:
-        """The message has reached the thread that consumes."""
+        """Record that the message has reached the consuming thread."""
         self._unseen.discard(tag)
         if not self._prefetch_count:
             self.wake_up()
@@ -96,23 +96,23 @@ class Puller:
             self._receiver.call(self._flush)
 
     def give_back(self, tag: str) -> None:
-        """The message is free again, at its old place in the queue."""
+        """Requeue a message, at its old place in the queue."""
         if (held := self.held.pop(tag, None)) is not None:
             self._returned.append(held)
             self.wake_up()
 
     def give_all_back(self) -> None:
-        """All messages are free again."""
+        """Requeue all messages that this channel holds."""
         for tag in list(self.held):
             self.give_back(tag)
 
     def set_prefetch_count(self, count: int) -> None:
-        """How many messages it holds at once; 0: no limit of the user."""
+        """Set how many messages the channel holds at once. 0 means that the user has set no limit."""
         self._prefetch_count = count
         self.wake_up()
 
     def wake_up(self) -> None:
-        """There is something to do. Most calls cost nothing, because the puller was woken already and is busy."""
+        """Tell the puller's loop that there is work. Most calls cost nothing, because the loop was woken already."""
         if not self._is_woken:
             self._is_woken = True
             self._receiver.wake(self._wake)
@@ -121,7 +121,7 @@ class Puller:
         """Take one message now."""
         return self._receiver.call(lambda: self._get(queue))
 
-    # In the event loop.
+    # These methods run in the event loop.
 
     async def _consume(self, queue: str, no_ack: bool) -> None:
         self._sources[queue] = Source(queue, self._receiver.prefix + b"q/" + part(queue) + b"/", no_ack)
@@ -140,9 +140,9 @@ class Puller:
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            self._is_woken = False  # before it looks, so that nothing which comes later is missed
+            self._is_woken = False  # reset before the turn, so that no later wake-up is missed
             if await self._turn():
-                for _ in range(PAUSES_MAX):  # with more messages in each request, the cluster has less to do
+                for _ in range(PAUSES_MAX):  # wait for more room: larger batches cost the cluster less
                     if self._prefetch_count - len(self.held) >= min(self._prefetch_count // 4, 8):
                         break
                     await asyncio.sleep(PAUSE_S)
@@ -153,8 +153,9 @@ class Puller:
                     await asyncio.sleep(random() * self._backoff_s)
 
     async def _delay_acknowledgements(self) -> None:
-        """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may
-        take them along.
+        """Wait a moment if acknowledgements are the only work.
+
+        Then the task's result is written first, and the acknowledgements may be sent together with the next take.
         """
         sources = self._sources.values()
         if self._done and not self._returned and not any(source.may_have_messages for source in sources):
@@ -164,9 +165,9 @@ class Puller:
                     await self._wake.wait()
 
     async def _turn(self) -> bool:
-        """Do what there is to do.
+        """Settle messages, and take new ones. Returns whether any request was sent.
 
-        The requests are sent together, so that they can share an entry of the log. Returns whether there was anything.
+        The requests are sent together, so that they can share an entry of the log.
         """
         requests = [self._settle_or_wait()] if self._done or self._returned else []
         places = self._prefetch_count - len(self.held) if self._prefetch_count else AHEAD_MAX - len(self._unseen)
@@ -174,7 +175,8 @@ class Puller:
         takes_max = 0 if self._returned else min(max(places, 0), LANES_MAX)
         sources = [source for source in self._sources.values() if source.may_have_messages][:takes_max]
         for source in sources:
-            self._sources[source.queue] = self._sources.pop(source.queue)  # the others are first next time
+            # move it to the end, so that queues take turns
+            self._sources[source.queue] = self._sources.pop(source.queue)
             requests.append(self._take(source, min(places // len(sources), KEYS_MAX)))
         await asyncio.gather(*requests)
         return bool(requests)
@@ -190,10 +192,13 @@ class Puller:
             await room.wait(refusal)
 
     async def _settle(self, *, gives_back: bool = True) -> None:
-        """Delete messages that were acknowledged, and give one back: it may be large. Raises NoSpace for that one."""
+        """Delete acknowledged messages, and requeue one message (only one, as it may be large).
+
+        Raises NoSpace if the cluster has no space for the requeued message.
+        """
         kv = self._receiver.kv
         async with self._settling:
-            self._is_settling = True  # first, so that `flush` sees each message here or in its list
+            self._is_settling = True  # set first, so that `flush` sees either this flag or the message in its list
             done = [self._done.popleft() for _ in range(min(len(self._done), KEYS_MAX))]
             returned = [self._returned.popleft()] if gives_back and self._returned else []
             deletes = [Delete(pair.key) for pair in done]
@@ -219,7 +224,7 @@ class Puller:
             taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
         except NoSpace as refusal:
             if refusal.may_have_happened:
-                raise lost_error() from refusal  # the end of the connection gives back what it may hold
+                raise lost_error() from refusal  # ending the connection requeues whatever was taken
             await room.wait(refusal)
             return
         for pair in taken:
@@ -227,7 +232,7 @@ class Puller:
             if not source.no_ack:
                 self._unseen.add(delivery.tag)
             self._receiver.deliver(delivery)
-        # The watch reports later what is gone. Until then, the next turn would ask for it again.
+        # The watch reports the removals only later. Drop them now, or the next turn would ask for these messages again.
         if taken:
             for pair in taken:
                 source.found.pop(pair.key.rpartition(b"/")[2], None)
@@ -272,12 +277,12 @@ class Puller:
         receiver = self._receiver
         prefix = receiver.prefix + b"q/" + part(queue) + b"/"
         self._begin()
-        # Programs poll with it, and a read costs the cluster less than a write.
+        # Programs poll with this call, so read first: a read costs the cluster less than a write.
         page = await receiver.kv.range(prefix=prefix, limit=1, keys_only=True, counted=False)
         taken = page.kvs and await receiver.take(queue, 1, no_ack=False)
         return self._delivery(queue, taken[0], False) if taken else None
 
     async def finish(self) -> None:
-        """Delete what was acknowledged, before everything else becomes free."""
+        """Delete the acknowledged messages, before the end of the connection requeues all others."""
         while self._done or self._is_settling:
             await self._settle(gives_back=False)

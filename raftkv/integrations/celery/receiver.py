@@ -12,8 +12,8 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | d/QUEUE | a lasting queue was declared |
 | b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
 
-`take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a
-larger one: it moves if it is still there, whatever happens to the others.
+`take` moves messages from q/ to u/, guarded by w/LEASE. Each message is moved back by its own nested transaction, so it
+moves if it is still held, whatever has happened to the other messages of the batch.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import asyncio
@@ -43,21 +43,21 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MOVES_MAX: Final = 24  # in one transaction: its 128 operations are shared with those of each move
+MOVES_MAX: Final = 24  # per transaction: the operations of the nested moves count towards its limit of 128
 BYTES_MAX: Final = 512 * 1024  # of messages in one transaction
 OUTAGE_S: Final = 600.0
-"""How long a write may take. The client repeats it meanwhile, and the cluster knows for as long whether it was done."""
+"""How long the client retries a write. For that long, the cluster remembers whether the write was applied."""
 END_S: Final = 10.0
 FRESH: Final = b"."
 DELIVERED_AGAIN: Final = b"+"
-"""In front of each message: whether it was taken before."""
+"""The first byte of a stored message is FRESH or DELIVERED_AGAIN, and says whether it was taken before."""
 
 _HOLDER: Final = re.compile(rb"[0-9a-f]{1,16} [^ ]*:\d+")
-"""The lease in the name of a holder's key, and the value of that key."""
+"""Matches the lease id in the name of a holder's key, a space, and the value of that key (HOST:PID)."""
 
 
 def part(name: str) -> bytes:
-    """A name as a part of a key."""
+    """Quote a name for use as one segment of a key."""
     return quote(name, safe="@:").encode()
 
 
@@ -74,7 +74,7 @@ class Holding(Protocol):
 
 
 class Delivery(NamedTuple):
-    """For the thread that consumes."""
+    """A message on its way to the consuming thread."""
 
     queue: str
     value: bytes
@@ -88,18 +88,17 @@ Deliver = Callable[[Delivery | BaseException], None]
 
 
 class Receiver:
-    """What one connection of Celery holds. It belongs to the process that made it."""
+    """The lease and the held messages of one Celery connection. Only the process that made it may use it."""
 
     kv: "AsyncClient"
     _alive: "AsyncGuarded"
-    """Guarded by the key that exists as long as the lease. Nothing is taken without it."""
+    """Operations guarded by the key w/LEASE, so that no message is taken after the lease has ended."""
     held_prefix: bytes
 
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
-        """Waits for the lease.
+        """Start the receiver, and wait until it has its lease. Raises RaftKVError and NoRoom.
 
-        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError
-        and NoRoom.
+        `deliver` must be thread-safe. It receives each message, and an exception when the connection has ended.
         """
         self.prefix = prefix
         self.deliver = deliver
@@ -128,11 +127,11 @@ class Receiver:
 
     @property
     def holds_messages(self) -> bool:
-        """Whether some wait for their acknowledgement."""
+        """Whether any message waits for its acknowledgement."""
         return any(puller.held for puller in self._pullers)
 
     def keep_while_blocked(self) -> None:
-        """From now on, the lease lasts while the user's code blocks this process. That takes a second one."""
+        """Renew the lease from a helper process too, so that it lasts while the user's code blocks this process."""
         from raftkv.integrations.celery.keeper import lease_process_of
 
         if self._kept is None and (process := lease_process_of(self._client)) is not None:
@@ -144,7 +143,7 @@ class Receiver:
         return self._client.start(lambda _: function()).result()
 
     def close(self) -> None:
-        """Give everything back."""
+        """End the lease, and requeue all messages that were not acknowledged."""
         if self.is_inherited or self._ended.done():
             return
         self.wake(self._closing)
@@ -154,7 +153,7 @@ class Receiver:
             self._ended.cancel()  # other workers move the messages back when the lease has ended
 
     def add(self, puller: Holding) -> None:
-        """It is finished when the connection ends."""
+        """Register a puller, whose `finish` is called when the connection ends."""
         self._pullers.append(puller)
 
     def subscribe(self, queue: str, exchange: str, start_revision: int = 0) -> None:
@@ -169,21 +168,21 @@ class Receiver:
         begun.result()
 
     def unsubscribe(self, queue: str) -> None:
-        """Deliver no more of its fanout exchange to a queue."""
+        """Stop delivering the messages of its fanout exchange to a queue."""
         self._loop.call_soon_threadsafe(self._unsubscribe, queue)
 
     def wake(self, event: asyncio.Event) -> None:
-        """Set an event of the event loop."""
+        """Set an event of the event loop, from any thread."""
         self._loop.call_soon_threadsafe(event.set)
 
-    # In the event loop.
+    # These methods run in the event loop.
 
     def new_tag(self) -> str:
-        """A delivery tag."""
+        """Make a unique delivery tag."""
         return f"{self.lease_id:x}.{next(self._tags)}"
 
     def begin(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run it until the connection ends. An error ends the connection."""
+        """Run a coroutine as a task until the connection ends. An error in the task ends the connection."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -225,15 +224,17 @@ class Receiver:
                     self._kept[1].withdraw()
                 with suppress(LeaseNotFound):
                     await kv.lease_revoke(lease)
-            await self._restore(number)  # without its lease, no late request can take a message any more
+            await self._restore(number)  # after the revocation, so that no late request can take a message
         except BaseException as error:
             if self._begun.done():
                 raise
             self._begun.set_exception(error)
 
     async def _renew(self) -> None:
-        """Unlike `kv.lease`, this goes on while the cluster has no leader: no lease ends then, and nobody else can take
-        the messages.
+        """Renew the lease until the cluster says that it has ended.
+
+        Unlike `kv.lease`, this does not give up while the cluster has no leader: no lease expires then, and nobody else
+        can take the messages.
         """
         while True:
             await asyncio.sleep(self._ttl_s / 4)
@@ -264,14 +265,14 @@ class Receiver:
             begun.set_exception(error)
 
     async def take(self, queue: str, limit: int, *, no_ack: bool) -> list[KeyValue]:
-        """The first messages of a queue. Raises LockLost and NoSpace."""
+        """Take up to `limit` messages from the head of a queue. Raises LockLost and NoSpace."""
         name = part(queue) + b"/"
         free, held = self.prefix + b"q/" + name, None if no_ack else self.held_prefix + name
         command = requests.take(self._alive._guards, free, limit, held)
         try:
             try:
-                # A held message needs no read first. If it was so large that its answer is lost, the connection ends
-                # and gives it back.
+                # A message that is moved to u/ need not be read first. If it is so large that the answer is dropped,
+                # the connection ends, and that requeues the message.
                 return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
             except NoSpace as refusal:
                 if held is None or refusal.may_have_happened:
@@ -283,6 +284,7 @@ class Receiver:
     # Messages of holders that have failed.
 
     async def _rescue(self) -> None:
+        """Requeue the messages of each holder whose lease has ended, now or later."""
         alive, owners = self.prefix + b"w/", self.prefix + b"o/"
         async with self.kv.watch(prefix=alive, only="delete") as watch:
             ranges = [Range(prefix=prefix, keys_only=True) for prefix in (alive, owners)]
@@ -294,7 +296,7 @@ class Receiver:
                 await self._rescue_one(event.key.rpartition(b"/")[2])
 
     async def _rescue_one(self, number: bytes) -> None:
-        await asyncio.sleep(random() / 4)  # all workers want to: one begins, and most others find nothing
+        await asyncio.sleep(random() / 4)  # all workers do this: after a random delay, most find it done already
         try:
             await self._restore(number)
         except NoSpace as refusal:
@@ -302,7 +304,7 @@ class Receiver:
             self.begin(self._rescue_one(number))
 
     async def _restore(self, number: bytes) -> None:
-        """Move everything back that the lease with this number had taken."""
+        """Requeue all messages that were taken under the lease with this hexadecimal id, then delete its o/ key."""
         owner, held = self.prefix + b"o/" + number, self.prefix + b"u/" + number + b"/"
         # A key with another name or value belongs to another program.
         while _HOLDER.fullmatch(number + b" " + await self.kv.get(owner, b"")):
@@ -316,7 +318,7 @@ class Receiver:
             await room.commit(self.kv, self.kv.txn().then(*moves or [Delete(owner)]))
 
     def move_back(self, pair: KeyValue, held_prefix: bytes) -> BranchItem:
-        """A part of a transaction: if the message is still held, it gets its old place in the queue."""
+        """Make a nested transaction that moves a message back to its old place in the queue, if it is still held."""
         free = Put(self.prefix + b"q/" + pair.key[len(held_prefix) :], DELIVERED_AGAIN + pair.value[1:])
         return self.kv.txn().if_(exists(pair.key)).then(Delete(pair.key), free)
 

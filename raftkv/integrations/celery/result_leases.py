@@ -1,8 +1,9 @@
-"""The leases by which results expire. All processes share them, so their number follows only time and results.
+"""The leases with which results expire. All processes share them, so more processes do not mean more leases.
 
-One key for each lifetime is attached to the lease that is in use, and its value counts the places that processes have
-taken on it. A process takes one place at first, and twice as many each time, so a busy one seldom asks. Nothing renews
-these leases. Versions up to 0.3.2 do not know the key, and grant leases of their own.
+For each lifetime of results, one key is attached to the lease that is in use. Its value counts the *places* that
+processes have reserved on the lease, one for each result. A process reserves one place at first and twice as many each
+time, so a busy process seldom has to ask. Nothing renews these leases. Versions up to 0.3.2 do not know the key, and
+grant leases of their own.
 """
 
 import threading
@@ -19,19 +20,19 @@ from raftkv.client.sansio.txn import Compare, Operation
 from raftkv.errors import LeaseNotFound, NoSpace, TooManyKeys
 
 RESULTS_PER_LEASE: Final = 5_000
-"""All keys of a lease are deleted in one step, during which a member does nothing else."""
-PLACES_MAX: Final = 500  # that a process takes at once
+"""The limit exists because a member deletes all keys of a lease in one step, and does nothing else meanwhile."""
+PLACES_MAX: Final = 500  # the most places that a process reserves at once
 LEASE_USED: Final = 0.05
-"""The part of their lifetime for which a lease gets new results. They live longer by as much."""
+"""The fraction of the results' lifetime for which a lease gets new results. Results live up to that much longer."""
 MARGIN_S: Final = 1.0
-"""For the way of a result to the cluster."""
+"""The time allowed for a result to reach the cluster."""
 LEASES_TRIED: Final = 10  # for one write
 
 T = TypeVar("T")
 
 
 def commit(kv: raftkv.Client, conditions: list[Compare], *operations: Operation) -> bool:
-    """Whether the conditions held. A full cluster accepts the transaction from its reserve."""
+    """Commit a transaction, and return whether its conditions held. A full cluster accepts it from its reserve."""
     adapter = blocking(kv)
     return run(reserve.commit(adapter, adapter.txn().if_(*conditions).then(*operations), ends_work=True)).succeeded
 
@@ -67,7 +68,7 @@ class SharedLease:
         return write(self.take())
 
     def take(self) -> int:
-        """The id of a lease, for one key."""
+        """Use up one place, and return the id of its lease."""
         with self._lock:
             if monotonic() > self._used_until:
                 self._places, self._places_wanted = 0, max(1, self._places_wanted // 2)
@@ -78,7 +79,7 @@ class SharedLease:
             return self._id
 
     def _take_places(self) -> None:
-        """Takes none if another process was faster."""
+        """Reserve places on the current lease or on a new lease. Reserves none if another process was faster."""
         current = next(iter(self._kv.range(self._key).kvs), None)
         unchanged = ModRevision(self._key) == (0 if current is None else current.mod_revision)
         asked_at = monotonic()
@@ -112,7 +113,10 @@ _leases: dict[tuple[raftkv.Client, int, bytes], SharedLease] = {}
 
 
 def shared_lease(kv: raftkv.Client, prefix: bytes, ttl_s: float) -> SharedLease:
-    """That of this process. Only keys below `prefix` may use it: a put needs the right to write all keys of a lease."""
+    """Return this process's SharedLease for a prefix and a lifetime.
+
+    Only keys below `prefix` may use it, because a put needs the permission to write all keys of its lease.
+    """
     key = prefix + b"leases/%d" % round(1000 * ttl_s)
     name = kv, fork.generation, key
     return _leases.get(name) or _leases.setdefault(name, SharedLease(kv, key, ttl_s))

@@ -8,7 +8,7 @@ from raftkv.integrations.celery.options import _warn_once, check_options
 from raftkv.integrations.celery.patience import Patience
 
 HONOURED: Final = frozenset(["timeout", "client_name", "global_keyprefix", "retry_policy", "result_chord_ordered"])
-"""Of `result_backend_transport_options`."""
+"""The `result_backend_transport_options` that are honoured."""
 
 _WITHOUT_EFFECT: Final = {
     "redis_host redis_port": "name the members in the URL of result_backend",

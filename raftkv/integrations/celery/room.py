@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 REFUSALS: Final = (NoSpace, TooManyLeases)
 RETRY_S: Final = 2.0
-KEYS_MAX: Final = 8  # of one take. It reads their values first, and writes them again
+KEYS_MAX: Final = 8  # per take from the reserve, which reads the values and writes them again
 BYTES_MAX: Final = 256 * 1024
 
 logger = get_logger(__name__)
 
 
 class NoRoom(RecoverableConnectionError):
-    """The reserve is used up, too. A worker connects again after this error, and would end after the refusal itself."""
+    """The reserve is used up, too. A worker reconnects after this error, whereas the original error would stop it."""
 
 
 def is_control(key: bytes) -> bool:
@@ -32,12 +32,12 @@ def is_control(key: bytes) -> bool:
 
 
 async def commit(kv: "AsyncClient", txn: "Txn[Any]") -> "TxnResult":
-    """From the reserve, if it has to be. Raises NoSpace."""
+    """Commit a transaction, from the reserve if the cluster is full. Raises NoSpace."""
     return await reserve.commit(kv, txn, ends_work=True)
 
 
 def put(client: "Client", key: bytes, value: bytes = b"", lease_id: int = 0) -> None:
-    """From the reserve, if it has to be. Raises NoRoom."""
+    """Write a key, from the reserve if the cluster is full. Raises NoRoom."""
     try:
         client.put(key, value, lease=lease_id)
     except NoSpace:
@@ -48,13 +48,13 @@ def put(client: "Client", key: bytes, value: bytes = b"", lease_id: int = 0) -> 
 
 
 async def wait(refusal: NoSpace) -> None:
-    """Before the next attempt, when the reserve is used up."""
+    """Log that the reserve is used up, and pause before the next attempt."""
     logger.warning("messages wait until the cluster has space: %s", refusal)
     await asyncio.sleep(RETRY_S)
 
 
 async def take(kv: "AsyncClient", alive: tuple[bytes, int], prefix: bytes, limit: int, held: bytes) -> list[KeyValue]:
-    """As `take` with `move_to`, by a transaction: only that can use the reserve.
+    """Do what `take` with `move_to` does, but in a transaction, because only a transaction can use the reserve.
 
     `alive` is the holder's key and its create revision. Raises FencingTokenStale and NoSpace.
     """

@@ -1,4 +1,4 @@
-"""A scheduler for `celery beat`: any number run, one leads, and each run of a task is sent once."""
+"""A scheduler for `celery beat`: any number of instances run, one leads, and no run of a task is sent twice."""
 
 import json
 from datetime import datetime
@@ -13,17 +13,25 @@ from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, find_broker
 
 WAIT_S: Final = 5.0
-"""For the leadership, before beat looks whether it has to stop."""
+"""How long one attempt to become the leader waits, before beat checks whether it has to stop."""
 
 logger = get_logger(__name__)
 
 
 class Scheduler(beat.Scheduler):
-    """`celery beat -S raftkv`.
+    """A scheduler that lets several instances of beat run at once: `celery beat -S raftkv`.
 
-    The times of the last runs are in the cluster, so another instance goes on where this one has stopped.
+    One instance leads and sends the tasks. The times of the last runs are in the cluster, so when the leader fails,
+    another instance continues after `lease_ttl` seconds (in `broker_transport_options`, 10 by default). A run is
+    recorded before its task is sent, so it is never sent twice, but it is skipped if the leader fails in between.
 
-    It uses the cluster of `broker_url`, or else of `result_backend`, or else of the environment.
+    The scheduler uses the cluster of `broker_url` if that is raftkv, otherwise that of `result_backend`, otherwise that
+    of the RAFTKV_ environment variables.
+
+    Args:
+        app: The Celery application.
+        *args: Further arguments of Celery's scheduler.
+        **options: Further keyword arguments of Celery's scheduler.
     """
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
@@ -49,7 +57,7 @@ class Scheduler(beat.Scheduler):
         return f"    . db -> {self.kv!r}"
 
     def tick(self, *args: Any, **options: Any) -> float:
-        """Wait to lead, or send one task that is due. Returns the seconds until the next one."""
+        """Try to become the leader, and as the leader send one task that is due. Returns the seconds to sleep."""
         try:
             if self._lock is not None and self._lock.lost.is_set():
                 self._resign()
@@ -63,7 +71,7 @@ class Scheduler(beat.Scheduler):
             return 1.0
 
     def reserve(self, entry: Any) -> Any:
-        """Note the run before the task is sent. Raises FencingTokenStale if another instance leads."""
+        """Record the run before the task is sent. Raises FencingTokenStale if another instance leads."""
         following = next(entry)
         self._save(following)
         self.schedule[entry.name] = following
@@ -84,12 +92,12 @@ class Scheduler(beat.Scheduler):
         for name, entry in self.schedule.items():
             stored = self.kv.get(self._key(name))
             if stored is None:
-                self._save(entry)  # from now on, its first run is due although the leader changes
+                self._save(entry)  # so that a change of leader does not postpone the first run
             else:
                 state = json.loads(stored)
                 entry.last_run_at = datetime.fromisoformat(state["last_run_at"])
                 entry.total_run_count = state["total_run_count"]
-        self._heap = None  # made again from these times
+        self._heap = None  # Celery rebuilds its heap from these times
         return True
 
     def _save(self, entry: Any) -> None:
@@ -103,7 +111,7 @@ class Scheduler(beat.Scheduler):
             try:
                 lock.release()
             except RaftKVError:
-                pass  # it was lost
+                pass  # the lock was lost, or ends with its lease
 
     def _key(self, name: str) -> bytes:
         return self._prefix + b"runs/" + quote(name, safe="").encode()

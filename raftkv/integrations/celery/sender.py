@@ -35,9 +35,9 @@ class Write(NamedTuple):
 
 
 class Sender:
-    """Writes in the background, in order, and as many in one transaction as have come since the last one.
+    """Writes messages in the background and in order. Thread-safe.
 
-    Thread-safe.
+    The messages that arrive while one transaction is in flight are written together in the next.
     """
 
     def __init__(self, kv: raftkv.Client) -> None:
@@ -50,7 +50,7 @@ class Sender:
         self._logged_at = float("-inf")
 
     def send(self, write: Write) -> "Future[None]":
-        """Waits only while too many writes are on their way."""
+        """Queue a write, and return the future of its outcome. Blocks only while too many writes are pending."""
         self._places.acquire()
         future: Future[None] = Future()
         self._writes.append((write, future))
@@ -61,7 +61,7 @@ class Sender:
         return future
 
     def flush(self) -> None:
-        """Wait until everything is sent."""
+        """Wait until all pending writes have ended, for at most FLUSH_S."""
         ends_at = monotonic() + FLUSH_S
         taken = 0
         while taken < UNCONFIRMED_MAX and self._places.acquire(timeout=max(0.0, ends_at - monotonic())):
@@ -82,6 +82,7 @@ class Sender:
             while self._writes and len(writes) < WRITES_MAX:
                 write = self._writes[0][0]
                 size += len(write.value)
+                # A transaction may write a key only once, and all messages of a fanout exchange have the same key.
                 if write.key in writes or (writes and size > BYTES_MAX):
                     break
                 writes[write.key] = self._writes.popleft()
@@ -99,7 +100,7 @@ class Sender:
             for _, future in writes:
                 self._places.release()
                 future.set_exception(error)
-            if not isinstance(error, LeaseNotFound):  # a queue that has ended with its consumer
+            if not isinstance(error, LeaseNotFound):  # LeaseNotFound: the queue has ended with its consumer
                 self._log_failure(writes[0][0].key, len(writes), error)
             if not isinstance(error, Exception):
                 raise
@@ -109,7 +110,7 @@ class Sender:
                 future.set_result(None)
 
     def _log_failure(self, key: bytes, count: int, error: BaseException) -> None:
-        """On a full cluster each event of a worker fails, so they are counted."""
+        """Log failures at a limited rate, with their count: on a full cluster, every event of a worker fails."""
         self._unlogged += count
         if monotonic() >= self._logged_at + LOG_EVERY_S:
             logger.error("%d messages may not be sent, the last as %r: %s", self._unlogged, key, error)
@@ -149,11 +150,11 @@ class PublishBatch:
         return result
 
     def add(self, write: Write) -> None:
-        """For the channel, once for each queue of a message."""
+        """Add a write to the batch. The channel calls this once for each queue that a message is routed to."""
         self._writes.append(write)
 
     def flush(self) -> None:
-        """Raises BatchPublishError if a message may not have been published."""
+        """Send all messages, and wait for them. Raises BatchPublishError if one may not have been published."""
         writes, self._writes = self._writes, []
         sender = sender_of(self.channel.connection.kv)
         sent = [(write, sender.send(write)) for write in writes]

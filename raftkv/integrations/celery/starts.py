@@ -1,11 +1,11 @@
-"""What has to reach the cluster before a worker starts a task.
+"""Acknowledges a message in the cluster before a worker starts its task.
 
-Celery only notes an early acknowledgement for its event loop, and starts the task. If that crashes the worker or keeps
-the GIL, the message is still held, and goes to the next worker. So whoever runs the task first deletes the message, and
-starts only if it was still there. Celery has no signal that can hold a task back, so this wraps the pool's `on_apply`.
+Without `acks_late`, Celery only schedules the acknowledgement, and starts the task. If the task crashes the worker or
+holds the GIL, the message goes to the next worker. So the process that runs the task first deletes the message, and
+starts only if the message was still there. No signal of Celery can delay a task, so this wraps the pool's `on_apply`.
 
-That write would cost a pool of processes a fifth of its rate, and there the event loop does not depend on tasks. So by
-default it deletes first only a message that was delivered before, as is one whose task has crashed a whole worker.
+That write would cost a pool of processes a fifth of its throughput, and there tasks cannot block the event loop. So by
+default such a pool deletes first only a redelivered message, such as one whose task has crashed a whole worker.
 """
 
 from contextlib import suppress
@@ -30,7 +30,7 @@ logger = get_logger(__name__)
 
 
 def install() -> None:
-    """For the workers of this process that are not ready yet."""
+    """Wrap the pool of each worker in this process when that worker becomes ready."""
     signals.worker_ready.connect(_wrap_pool)
 
 
@@ -58,14 +58,15 @@ def _apply(
         target = partial(_start_once, hostname, message.headers["raftkv_token"][0], target)
         options["accept_callback"] = partial(_accept, puller, message.delivery_tag, accept)
     if is_in_process:
-        # Celery would leave them to its event loop, which the next task may block.
+        # Settle directly. Celery would leave that to its event loop, which the next task may block.
         request._on_ack, request._on_reject = message.ack_log_error, message.reject_log_error
         target = partial(_start_settled, puller, target)
     return on_apply(target, *args, **options)
 
 
 def _accept(puller: Puller, tag: str, accept: Callable[..., Any], *args: Any) -> None:
-    puller.forget(tag)  # if the worker deleted it, too, `_start_once` could not tell that from another worker's take
+    # If the puller deleted the message too, `_start_once` could not tell that from a take by another worker.
+    puller.forget(tag)
     accept(*args)
 
 
@@ -92,7 +93,7 @@ def _start_once(hostname: str, key: str, trace: Callable[..., Any], name: str, t
 
 @cache
 def _client_of(app: Any, hostname: str) -> "Client":
-    """That of the URL to which the worker has failed over."""
+    """Return the client for `hostname`, the URL that the worker uses now. It may have failed over to that URL."""
     connection = app.connection_for_read()
     for url in list(connection.alt):
         if connection.hostname != hostname:

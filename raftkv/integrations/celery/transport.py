@@ -40,7 +40,25 @@ CONNECTION_ERRORS: Final = (
 
 
 class Transport(virtual.Transport):
-    """See virtual.Transport."""
+    """Celery's broker for `broker_url = "raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX]"`.
+
+    kombu creates it. A worker holds its messages under a lease, so there is no visibility timeout: other workers get
+    the messages only when that worker has failed. `broker_transport_options` may have:
+
+    - `lease_ttl`: the seconds until the tasks of a failed worker go to another worker; 10 by default.
+    - `timeout`: the seconds for which a call waits for the cluster; 30 by default.
+    - `confirm_publish`: whether `delay()` waits until the task is stored; True by default.
+    - `confirm_ack`: whether a task without `acks_late` starts only after its message is deleted. By default, a pool of
+      processes does that only for redelivered messages, and other pools always do.
+    - `global_keyprefix`, `client_name`, and kombu's options for retries.
+
+    Args:
+        client: The kombu connection, which has the URL and the options.
+        **options: Further arguments of kombu's base class.
+
+    Raises:
+        ConfigError: The URL or a TLS setting is invalid.
+    """
 
     Channel = Channel
     can_parse_url = True
@@ -65,14 +83,14 @@ class Transport(virtual.Transport):
         self.kv, self.prefix = find(str(url._replace(hosts=hosts or url.hosts)))
         self._has_one_cluster = bool(hosts) or len(client.alt) < 2
         self.queues: set[str] = set()
-        """Those that this connection has declared."""
+        """The queues that this connection has declared."""
         self.fanout_exchanges: dict[str, str] = {}
-        """Of the queues that are bound to one."""
+        """For each queue that is bound to a fanout exchange, the name of that exchange."""
         self.bound_at: dict[str, int] = {}
         """The revision at which such a queue was bound, until it has a consumer."""
         self.tables: dict[str, tuple[float, list[Any]]] = {}
         self.leases: dict[str, int] = {}
-        """Of queues that end with their consumer: their messages do, too."""
+        """The lease of each transient queue. Its messages get the same lease, so that they end with its consumer."""
         self._loop: Any = None
 
     def driver_version(self) -> str:
@@ -101,17 +119,17 @@ class Transport(virtual.Transport):
 
     @cached_property
     def inbox(self) -> Inbox:
-        """For the messages of this connection."""
+        """The messages that have arrived for this connection."""
         return Inbox()
 
     @cached_property
     def receiver(self) -> Receiver:
-        """What this connection holds; only for those that consume."""
+        """The lease and the held messages of this connection. It is created on first use, which only consumers make."""
         ttl_s = self.client.transport_options.get("lease_ttl", LEASE_TTL_S)
         return Receiver(self.kv, self.prefix, ttl_s, self.inbox.put)
 
     def put_with_lease(self, key: bytes) -> None:
-        """A key that ends with this connection. One that has lost its lease while it was idle gets a new one."""
+        """Write a key that ends with this connection. An idle connection that has lost its lease gets a new lease."""
         try:
             room.put(self.kv, key, lease_id=self.receiver.lease_id)
         except LeaseNotFound:
@@ -121,18 +139,21 @@ class Transport(virtual.Transport):
             del self.receiver
             for channel in self.channels:
                 channel.__dict__.pop("puller", None)
-            self.inbox.take_all()  # the news that the lease has ended
+            self.inbox.take_all()  # discard the error which says that the old lease has ended
             room.put(self.kv, key, lease_id=self.receiver.lease_id)
 
     def send(self, write: Write, confirmed: bool) -> None:
-        """Publish a message. Raises OperationalError if it may be published: kombu tries again after other errors."""
+        """Publish a message.
+
+        If the outcome is unknown it raises OperationalError, the error that kombu does not retry.
+        """
         if not confirmed:
             sender_of(self.kv).send(write)
             return
         try:
             if room.is_control(write.key):
                 room.put(self.kv, write.key, write.value, write.lease_id)
-            elif patience.is_in_task():  # the successor of a task ends its work, as its result does
+            elif patience.is_in_task():  # like its result, a task's successor may use the reserve
                 patience.for_messages(put_or_reserve)(self.kv, *write)
             else:
                 self.kv.put(write.key, write.value, lease=write.lease_id)
@@ -157,7 +178,7 @@ class Transport(virtual.Transport):
         self._deliver_item(item)
 
     def refuse(self, queue: str) -> None:
-        """Give back what has arrived for a queue without a consumer."""
+        """Requeue the messages that have arrived for a queue whose consumer was cancelled."""
         for item in self.inbox.take_all():
             if isinstance(item, Delivery) and item.queue == queue:
                 self._deliver_item(item)

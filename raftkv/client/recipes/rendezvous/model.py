@@ -1,4 +1,4 @@
-"""A run as an operator sees it, whatever its kind."""
+"""The description of a run that `raftkv rendezvous` and the console show. It is the same for all kinds of runs."""
 
 from typing import Final, NamedTuple
 
@@ -15,33 +15,44 @@ GONE: Final = "gone"
 
 
 class Participant(NamedTuple):
-    """A node of a torchrun job, a replica of a torchft job, or a rank of another one."""
+    """A node of a torchrun job, a replica of a torchft job, or a rank of a job that uses the init method.
+
+    Attributes:
+        rank: Its rank, or None if it has no rank yet.
+        name: Its host and process id, or the id and the address of a replica. Empty if unknown.
+        state: `present`, `waiting`, `spare`, `missing` or `finished`. A node can also be `stopping` its workers.
+    """
 
     rank: int | None
-    """None: it has none yet."""
     name: str
-    """Host and process id, or the id and the address of a replica; empty: unknown."""
     state: str
-    """present, waiting, spare, missing or finished; a node also stopping (its workers)."""
 
 
 class RendezvousRun(NamedTuple):
-    """One run and its current round."""
+    """One run and its current round.
+
+    Attributes:
+        run: The id of the run.
+        kind: `torchrun`, `init_method`, `torchft` or `store`.
+        round: The number of the round. For torchft, the number of the last quorum.
+        state: `waiting`, `running`, `ended`, `failed`, `closed`, `open` (only a store), or `gone` if no participant
+            keeps the run alive.
+        size_min: The number of participants that the run needs, or 0 if unknown.
+        size_max: The largest number of participants, or 0 if unknown.
+        participants: The participants, including the missing ones.
+        cause: Why the round began or is awaited, or who closed the run. For torchft, why replicas wait and for whom.
+        keys: The number of keys, if the run is a store.
+    """
 
     run: str
     kind: str
     round: int
-    """Of torchft: the number of the last quorum."""
     state: str
-    """waiting, running, ended, failed, closed, open (a store), or gone: no participant keeps it alive."""
     size_min: int
-    """How many participants it needs; 0: unknown."""
     size_max: int
     participants: list[Participant]
     cause: str = ""
-    """Why the round began or is awaited, or who has closed the run. Of torchft: why replicas wait, and for whom."""
     keys: int = 0
-    """The number of keys in a store."""
 
     @property
     def missing(self) -> list[Participant]:
@@ -50,15 +61,15 @@ class RendezvousRun(NamedTuple):
 
 
 class FoundRun(NamedTuple):
-    """A run, before its details are read."""
+    """A run that a search of the keys has found. `read_run` reads its details."""
 
     run: str
     kind: str
     round: int
     rounds: list[bytes]
-    """The prefixes of the rounds that end with it."""
+    """The key prefixes of the rounds that are closed together with this run."""
     key: KeyValue
-    """Its state if it is one of torchrun, otherwise any of its keys; without the value."""
+    """For torchrun the key of the run's record, otherwise any key of the run. It was read without its value."""
 
 
 async def state_by_lease(kv: ClientOperations, key: KeyValue, state: str) -> str:
@@ -69,4 +80,5 @@ async def state_by_lease(kv: ClientOperations, key: KeyValue, state: str) -> str
         lease = await kv.lease_ttl(key.lease)
     except LeaseNotFound:
         return GONE
+    # Participants renew the lease well before this point, so less time left means that all of them have stopped.
     return state if lease.remaining > AT_RISK_BEFORE_END * lease.ttl else GONE

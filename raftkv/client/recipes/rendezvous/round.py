@@ -30,9 +30,9 @@ CLOSED_PREFIX: Final = b"rdzv-closed/"
 RANKS: Final = b"ranks"  # the key below a round's prefix that names the participants, if they have ranks
 RANKS_BYTES_MAX: Final = 512 * 1024
 CLOSED_TTL_S: Final = 600.0  # of the key below CLOSED_PREFIX
-RECORD_TTL_S: Final = 86_400.0  # a participant that was cut off for up to a day learns what has happened
+RECORD_TTL_S: Final = 86_400.0  # One day, so that a participant that was cut off can still read the reason
 REASON_TIMEOUT_S: Final = 2.0
-REASON: Final = "reason"  # in the details of LockLost, if somebody has closed the round
+REASON: Final = "reason"  # The key in `LockLost.details` that holds the reason if the round was closed
 _OLD_CLIENT: Final = "a client of version 0.3.2 or older, whose reason this user may not read"
 
 
@@ -41,13 +41,13 @@ class RoundIncarnation(NamedTuple):
 
     lease: LeaseHandle
     token: Revision
-    """The revision at which it started: the fencing token of all writes in it."""
+    """The revision at which the incarnation started. It is the fencing token of all its writes."""
     kv: GuardedOperations
-    """The guarded writes."""
+    """Write operations that the cluster refuses once this incarnation has ended."""
 
 
 class Round(Remade):
-    """One (run id, round) of one client: its key prefix and its incarnation, which the first write enters."""
+    """One client's view of a round: the key prefix, and the incarnation that the client enters with its first write."""
 
     def __init__(self, kv: ClientOperations, run_id: str, round_: int, ttl: float) -> None:
         check_seconds(ttl, "ttl")
@@ -59,7 +59,8 @@ class Round(Remade):
         self.prefix = round_prefix(run_id, round_)
         self.lease_id = shared_lease_id(self.prefix)
         self._ttl = ttl
-        self._incarnation: dict[int, RoundIncarnation] = {}  # by process id: a forked child takes part by itself
+        # By process id, because a forked child is a participant of its own
+        self._incarnation: dict[int, RoundIncarnation] = {}
         self._resumed: dict[LeaseHandle, RoundIncarnation] = {}  # by the lease that was lost
 
     @property
@@ -70,7 +71,7 @@ class Round(Remade):
     async def incarnation(self) -> RoundIncarnation:
         """Enter the current incarnation, or return the one entered before, and keep its lease alive.
 
-        Raises LockLost when it has ended.
+        Raises LockLost if the incarnation that this client entered has ended.
         """
         incarnation = self.entered
         if incarnation is not None and incarnation.lease.lost.is_set():
@@ -83,8 +84,8 @@ class Round(Remade):
                 await lease.end()
                 raise
             mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
-            # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave`
-            # revokes.
+            # Tasks and threads share this object. If two enter at once, both use the lease handle that was stored
+            # first, and `leave` ends that handle.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
             if incarnation is not mine:
                 await lease.end()
@@ -93,7 +94,7 @@ class Round(Remade):
         return incarnation
 
     async def ended(self, *, may_have_happened: bool = False) -> LockLost:
-        """The error for a participant whose incarnation has ended. It contains the reason if somebody has closed it."""
+        """Make the error for a participant whose incarnation has ended, with the reason if the round was closed."""
         try:
             reason = await self.closed_because()
         except PermissionDenied as error:
@@ -105,9 +106,9 @@ class Round(Remade):
         return round_ended(reason, may_have_happened=may_have_happened)
 
     async def closed_because(self) -> str:
-        """Who has closed the incarnation that this client is in, and why. Empty if nobody has.
+        """Return who closed this client's incarnation and why, or an empty string if it was not closed.
 
-        Raises the error of a read that has failed.
+        Raises RaftKVError if the reason cannot be read.
         """
         current = self.entered
         if current is None:
@@ -115,6 +116,7 @@ class Round(Remade):
         closed = await self.kv.get_kv(closed_key(self.prefix, current.token), timeout=REASON_TIMEOUT_S)
         if closed is not None:
             return closed.value.decode(errors="replace")
+        # A client of version 0.3.2 or older writes the reason only to the old key.
         try:
             closed = await self.kv.get_kv(_old_closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
         except PermissionDenied:
@@ -128,26 +130,26 @@ class Round(Remade):
     async def leave(self) -> None:
         """Stop keeping the lease alive."""
         if self.entered is not None:
-            self.entered.lease.check_owner()  # before it is forgotten
+            self.entered.lease.check_owner()  # first, so that a refused call does not forget the incarnation
         incarnation = self._incarnation.pop(os.getpid(), None)
         if incarnation is not None:
             await incarnation.lease.end()
 
     async def _renew(self) -> LeaseHandle:
-        """Keep the lease of the round alive, which is granted if it does not exist."""
+        """Start renewing the lease of the round. The lease is granted first if it does not exist."""
         lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
         return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
-        """The incarnation whose lease this client could not renew in time: on a new lease, unless it has ended.
+        """Renew the lease again after this client failed to renew it in time. Returns `lost` if the incarnation ended.
 
-        It can outlive an outage that was longer than the ttl. Other participants may have renewed the lease, and
-        nothing expires while the cluster has no leader.
+        An incarnation can outlive an outage that was longer than the TTL: other participants may have renewed the
+        lease, and nothing expires while the cluster has no leader.
         """
         if not await self._goes_on(lost):
             return lost
         lease = await self._renew()
-        if not await self._goes_on(lost):  # it ended meanwhile, and the lease belongs to the next one
+        if not await self._goes_on(lost):  # it ended meanwhile, so the lease belongs to the next incarnation
             await lease.end()
             return lost
         # As in `incarnation`: if several resume at once, all use the first lease.
@@ -158,6 +160,7 @@ class Round(Remade):
         return resumed
 
     async def _goes_on(self, incarnation: RoundIncarnation) -> bool:
+        """Whether the incarnation still exists in the cluster."""
         life = await self.kv.get_kv(self._name)
         return life is not None and life.create_revision == incarnation.token
 
@@ -166,7 +169,7 @@ class Round(Remade):
         return self.prefix + b"life"
 
     async def _begin(self) -> Revision:
-        """The revision at which this incarnation started. If there is none, start it."""
+        """Return the revision at which the current incarnation started. Start an incarnation if there is none."""
         found = await self.kv.get_kv(self._name)
         if found is not None:
             return found.create_revision
@@ -179,20 +182,21 @@ class Round(Remade):
 
 
 async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
-    """End a round with all of its keys. Returns whether it existed.
+    """End a round and delete all of its keys. Returns whether the round existed.
 
-    Its participants get LockLost with the reason: from a write at once, from a wait when it notices, within the
-    round's ttl. It works on a full cluster, too.
+    Its participants get LockLost with the reason. A write raises it at once, and a wait within the round's TTL. Closing
+    also works on a full cluster.
     """
-    reason = reason or "closed without a reason"  # an empty one would mean that it was not closed
+    reason = reason or "closed without a reason"  # an empty reason would mean "not closed"
     life = await kv.get_kv(prefix + b"life")
     # A key of this name on another lease belongs to another program, whose lease must not be revoked.
     if life is None or life.lease != shared_lease_id(prefix):
         return False
     token = life.create_revision
     unchanged = [CreateRevision(life.key) == token]
+    # The reason is written before the lease is revoked, so that a participant that notices the end can read it.
     if not await record_close(kv, closed_key(prefix, token), reason.encode(), unchanged):
-        return await close_round(kv, prefix, reason)  # it has expired meanwhile, and may have begun again
+        return await close_round(kv, prefix, reason)  # the round expired meanwhile, and may have begun again
     with suppress(PermissionDenied):
         value = b"%d %s" % (token, reason.encode())
         await record_close(kv, _old_closed_key(prefix), value, unchanged, ttl_s=CLOSED_TTL_S)
@@ -211,9 +215,9 @@ async def record_close(
     ttl_s: float = RECORD_TTL_S,
     copies: Sequence[bytes] = (),
 ) -> bool:
-    """Write a key that expires, and do the operations `also`, if the conditions hold. Returns whether they held.
+    """If the conditions hold, write the expiring key that records a close. Returns whether they held.
 
-    `copies`: further keys that get the same value and lease.
+    The operations `also` are part of the same transaction. The keys in `copies` get the same value and lease.
     """
     granted = await reserve.grant(kv, ttl_s, ends_work=True)
     txn = kv.txn().if_(*conditions).then(*(Put(one, value, lease=granted.id) for one in (key, *copies)), *also)
@@ -228,12 +232,12 @@ async def record_close(
 
 
 def shared_lease_id(name: bytes) -> int:
-    """The id of the lease that all who know this name keep alive together."""
+    """Derive a lease id from a name, so that all clients that know the name renew the same lease."""
     return (int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1) or 1
 
 
 def round_prefix(run_id: str, round_: int) -> bytes:
-    """What the keys of a round start with."""
+    """The prefix of all keys of a round."""
     return PREFIX + f"{run_id}/{round_}/".encode()
 
 
@@ -248,6 +252,7 @@ def _old_closed_key(prefix: bytes) -> bytes:
 
 
 def round_ended(reason: str = "", *, may_have_happened: bool = False) -> LockLost:
+    """Make the error for a round that was closed with `reason`, or that has expired if `reason` is empty."""
     return LockLost(
         f"the round has ended: {reason or 'its lease has expired'}",
         details={REASON: reason} if reason else None,

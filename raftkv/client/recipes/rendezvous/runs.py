@@ -1,6 +1,6 @@
 """What an operator sees of rendezvous, and how a run is closed: `raftkv rendezvous`.
 
-There are four kinds of runs. Each writes down what is shown here beside its own data:
+There are four kinds of runs. Each kind stores the facts that are shown here beside its own data:
 
 - torchrun: the key `rdzv-state/RUN`, and those of torchrun/records.py. The rounds `RUN.<16 hex digits>` belong to it,
   and with agents up to version 0.3.2 also `RUN.agents`.
@@ -62,13 +62,13 @@ _MEETING: Final = ".meeting"
 _ROUND_KEY: Final = re.compile(rb"rdzv/([^/]+)/([0-9]+)/(.*)", re.DOTALL)
 _GENERATION_KEY: Final = re.compile(rb"(rdzv/([^/]+\.torchft)/)job/(?:generation|closed)")
 _PART: Final = re.compile(r"(.+?)(?:\.agents|\.[0-9a-f]{16}(?:\.meeting)?)", re.DOTALL)
-"""The name of a round that belongs to a run."""
+"""Matches the name of a round that is part of a run. Group 1 is the id of that run."""
 
 
 async def list_runs(kv: ClientOperations, prefix: str = "", *, limit: int = 0, after: str = "") -> list[RendezvousRun]:
-    """The runs whose ids start with `prefix`, in the order of their ids; `limit` 0: all.
+    """Read the runs whose ids start with `prefix`, in the order of their ids.
 
-    `after`: only ids after this one.
+    Returns at most `limit` runs (0 means no limit), and only those whose id sorts after `after`.
     """
     wanted = [one for one in await find_runs(kv, prefix) if one.run > after]
     return [await read_run(kv, one) for one in wanted[: limit or None]]
@@ -82,6 +82,7 @@ async def find_runs(kv: ClientOperations, prefix: str = "") -> list[FoundRun]:
     except PermissionDenied:
         if not kv._user_name:
             raise
+        # The user may not read the whole ranges, so search only the parts that the user's roles cover.
         readable = await readable_ranges(kv)
         found = await _find(kv, _within(states, readable), _within(rounds, readable))
     return [one for one in found if one.run.startswith(prefix)]
@@ -93,13 +94,13 @@ async def show_run(kv: ClientOperations, run: str) -> list[RendezvousRun]:
 
 
 async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
-    """End a run of any kind, and tell its participants the reason. Returns whether it existed.
+    """End a run of any kind, and tell its participants the reason. Returns whether the run existed.
 
-    The agents of torchrun end their workers. Others get LockLost from their next call of the store.
-    Raises Unsupported if a lighthouse of an older version has started the job again.
+    The agents of torchrun stop their workers. Other participants get LockLost from their next call of the store. Raises
+    Unsupported if a lighthouse of an older version has started the job again.
     """
     runs = await _find_run(kv, run)
-    # A torchft job has a generation also while all of its hosts are cut off, and its round has expired.
+    # The generation of a torchft job still exists when all its hosts are cut off and its round has expired.
     generation = Generation(kv, run)
     closed = has_generation = "/" not in run and await generation.find()
     had_old_lighthouse = any(found.kind == TORCHFT for found in runs) and await _has_old_lighthouse(kv, run)
@@ -122,16 +123,17 @@ async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
 
 
 async def _has_old_lighthouse(kv: ClientOperations, job: str) -> bool:
+    """Whether a lighthouse of version 0.3.2 or older takes part in the job's election."""
     hosts = await AsyncLock(kv, job_prefix(job) + LEAD).queue()
     return any(not host.owner.startswith(OWNER_PREFIX.encode()) for host in hosts)
 
 
 class _RoundKeys(NamedTuple):
-    """What the keys of a round tell."""
+    """What a scan of the keys has found out about one round."""
 
     prefix: bytes
     key: KeyValue
-    """Any of them."""
+    """Any key of the round."""
     has_ranks: bool
 
 
@@ -140,11 +142,12 @@ Bounds = tuple[bytes, bytes]
 
 async def _find_run(kv: ClientOperations, run: str) -> list[FoundRun]:
     state, name = STATE_PREFIX + run.encode(), PREFIX + _as_round(run).encode()
-    rounds = [(name + b".", name + b"0")]  # `.` and `/`, which follows it
+    rounds = [(name + b".", name + b"0")]  # covers `RUN.` and `RUN/`, because `.`, `/` and `0` are consecutive bytes
     try:
         found = await _find(kv, [(state, state + b"\0")], rounds)
     except PermissionDenied:
-        # Only torchrun needs a right to the state. Its other keys tell whether this is one of its jobs.
+        # Only torchrun jobs have a key below `rdzv-state/`, so the refusal matters only if the other keys show that
+        # this is a torchrun job.
         found = await _find(kv, [], rounds)
         nodes = await kv.range(prefix=RunKeys(run).of_all_generations, count_only=True)
         if nodes.count or any(one.run == _as_round(run) + _AGENTS for one in found):
@@ -153,7 +156,7 @@ async def _find_run(kv: ClientOperations, run: str) -> list[FoundRun]:
 
 
 def _within(bounds: Bounds, permitted: Sequence[Bounds]) -> list[Bounds]:
-    """The parts of a range that these sorted ranges of permissions cover. They do not overlap."""
+    """Return the parts of `bounds` that the sorted ranges in `permitted` cover. The parts do not overlap."""
     parts: list[Bounds] = []
     position, last = bounds
     for key, range_end in permitted:
@@ -165,7 +168,7 @@ def _within(bounds: Bounds, permitted: Sequence[Bounds]) -> list[Bounds]:
 
 
 async def _find(kv: ClientOperations, states: list[Bounds], rounds: list[Bounds]) -> list[FoundRun]:
-    """The runs in these ranges of keys, by id."""
+    """Find the runs in these key ranges, sorted by id. `states` are ranges of torchrun's records."""
     found: dict[tuple[str, str, int], FoundRun] = {}
     by_round: dict[str, str] = {}
     for key in [key for bounds in states for key in (await kv.range(*bounds, keys_only=True)).kvs]:
@@ -175,6 +178,8 @@ async def _find(kv: ClientOperations, states: list[Bounds], rounds: list[Bounds]
     for (name, number), keys in [item for bounds in rounds for item in (await _rounds(kv, bounds)).items()]:
         part = _PART.fullmatch(name)
         is_of_ranks = keys.has_ranks or name.endswith(_MEETING)
+        # The cases, in order: a round of a torchrun job; a torchft job; a meeting or the ranks' store of an init
+        # method; the round that names the attempt of an init method (it sorts after those two); a plain store.
         if part is not None and part[1] in by_round and not is_of_ranks:
             if name.endswith(_AGENTS):  # the workers keep their store until the agents end them
                 found[by_round[part[1]], TORCHRUN, 0].rounds.append(keys.prefix)
@@ -192,9 +197,9 @@ async def _find(kv: ClientOperations, states: list[Bounds], rounds: list[Bounds]
 
 
 async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int], _RoundKeys]:
-    """The rounds of `kv.rendezvous` in a range of keys, by name and number, in the order of their keys.
+    """Find the rounds of `kv.rendezvous` in a key range, by name and number, in the order of their keys.
 
-    A store may have any number of keys, so those behind the first ones are left out.
+    A store may have any number of keys, so the scan skips to the next round after the first key of each round.
     """
     first: dict[tuple[str, int], tuple[bytes, KeyValue]] = {}
     start, end = bounds
@@ -203,12 +208,12 @@ async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int],
         (found,) = await read(kv, Range(start, end, keys_only=True, limit=_KEYS_READ, counted=False))
         for key in found.kvs:
             if key.key < start:
-                continue  # of the same round as the one before
+                continue  # the key belongs to a round that was already found
             start = key.key + b"\0"
             parts = _ROUND_KEY.fullmatch(key.key)
             if job := _GENERATION_KEY.fullmatch(key.key):
                 first.setdefault((job[2].decode("utf-8", "replace"), 0), (job[1] + b"0/", key))
-            elif parts is not None:  # otherwise it is somebody else's key
+            elif parts is not None:  # otherwise the key belongs to another program
                 prefix = key.key[: parts.start(3)]
                 first.setdefault((parts[1].decode("utf-8", "replace"), int(parts[2])), (prefix, key))
                 start = prefix_range_end(prefix)
@@ -218,7 +223,7 @@ async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int],
 
 
 async def _existing(kv: ClientOperations, keys: list[bytes]) -> set[bytes]:
-    """Those of the keys that exist."""
+    """Return the subset of `keys` that exists in the cluster."""
     found: set[bytes] = set()
     for start in range(0, len(keys), _KEYS_PER_TXN):
         reads = [Range(key, keys_only=True) for key in keys[start : start + _KEYS_PER_TXN]]
@@ -227,7 +232,7 @@ async def _existing(kv: ClientOperations, keys: list[bytes]) -> set[bytes]:
 
 
 async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
-    """The run with its current round."""
+    """Read the details of a run and of its current round."""
     if found.kind == TORCHRUN:
         return await read_torchrun(kv, found)
     if found.kind == INIT_METHOD:
@@ -242,7 +247,7 @@ async def read_run(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
 
 
 async def _read_init_method(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
-    """The ranks that are meeting, or those of the last run that has met."""
+    """Describe the ranks that are meeting now, or else the ranks of the last run that completed its meeting."""
     attempt = await kv.get_kv(round_prefix(found.run, found.round) + b"k/attempt")
     if attempt is not None:
         meeting = round_prefix(f"{found.run}.{attempt.value.decode()}.meeting", found.round)
@@ -264,12 +269,12 @@ async def _read_init_method(kv: ClientOperations, found: FoundRun) -> Rendezvous
 
 
 async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
-    """The replicas of the last quorum, and all others that send heartbeats."""
+    """Describe a torchft job: the replicas of the last quorum, and all other replicas that send heartbeats."""
     (prefix,) = found.rounds
     keys = {key.key.removeprefix(prefix): key for key in await kv.get_prefix(prefix)}
     generation = Generation(kv, found.run)
     records: dict[bytes, bytes] | None = None
-    with suppress(PermissionDenied):  # a right to the round alone shows the round
+    with suppress(PermissionDenied):  # a user who may read only the round still sees the round
         records = {key.key: key.value for key in await kv.get_prefix(generation.prefix)}
     if records and generation.closed_key in records and not await _has_old_lighthouse(kv, found.run):
         reason = records[generation.closed_key].decode(errors="replace")
@@ -308,5 +313,5 @@ def _starting_with(start: bytes, prefix: str) -> Bounds:
 
 
 def _as_round(run: str) -> str:
-    """The id of a torchrun job in the names of its rounds, which have no slashes."""
+    """Return the id of a torchrun job as it appears in the names of its rounds, which cannot contain slashes."""
     return run.replace("/", "_")

@@ -4,10 +4,14 @@ A rendezvous is a pair (run id, round). Its keys are under `rdzv/RUN/ROUND/`, on
 alive together. So a round never sees the keys of an earlier one, its keys are deleted when all participants are gone,
 and no rank's host is special. A wait is one request that the cluster answers, without polling.
 
-Below the prefix: `k/KEY` are values, `q/KEY/NUMBER` the items of queues, `e/KEY` the bounds of a queue (it exists
-while the queue is not empty, because only then does a queue count as an existing key), `b/KEY` barriers, and `life`
-marks the round's incarnation (round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is
-the lock that decides which blocked client of a proxy gets the next item of a queue.
+The keys below the prefix:
+
+- `k/KEY`: a value.
+- `q/KEY/NUMBER`: an item of a queue.
+- `e/KEY`: the bounds of a queue. It exists only while the queue has items: only then does TCPStore count it as a key.
+- `b/KEY/n`, `b/KEY/open`: the counter of a barrier, and the key that opens the barrier.
+- `w/KEY`: the lock that decides which blocked client of a proxy gets the next item of a queue.
+- `life` marks the round's incarnation (round.py). `ranks` names the participants, if they have ranks.
 
 `blocking/rendezvous.py` forwards to this file.
 """
@@ -45,17 +49,20 @@ TTL_S: Final = 30.0
 TIMEOUT_S: Final = 300.0
 OPERATIONS_PER_TXN: Final = 64
 KEYS_PER_WAIT: Final = 1_000
-MANY_KEYS: Final = 16  # from here on it pays to treat a list of keys as a whole
-KEYS_PER_READ: Final = 32  # of the first wait: the answer contains the values, which may be large
+MANY_KEYS: Final = 16  # from this length on, a list of keys is worth encoding and requesting as one unit
+KEYS_PER_READ: Final = 32  # in the first request of `wait`, whose answer has the values, which may be large
 SMALL_READ_BYTES: Final = 64 * 1024
 TXN_BYTES: Final = 1024 * 1024  # of keys and values; raftkv and etcd accept requests of 1.5 MiB
 FOR_EVER_S: Final = 1e6
-NAMES_MAX: Final = 10  # in a message
+NAMES_MAX: Final = 10  # the most keys that an error message names
 MISSING_S: Final = 2.0  # for finding out which keys are missing, after the caller's timeout
 
 T = TypeVar("T")
 Repeater = Callable[[Callable[[], Awaitable[Any]], bool], Awaitable[Any]]
-"""Makes a request, and may repeat it. The flag says whether that is safe although the request may have happened."""
+"""A function that makes a request and may repeat it.
+
+Its second argument says whether a repetition is safe even if the first attempt may have been applied.
+"""
 
 
 @contextmanager
@@ -69,10 +76,21 @@ def _after_a_write() -> Iterator[None]:
 
 
 class AsyncStore(Remade):
-    """The store of a rendezvous; made by `kv.rendezvous(run_id, round_)`.
+    """A store in which the ranks of a training job find each other. `kv.rendezvous(run_id, round_)` returns it.
 
-    Its methods have the names and semantics of TCPStore's.
-    Writes raise LockLost when the round that this object takes part in has ended.
+    The methods have the names and semantics of PyTorch's TCPStore, but the data is in the cluster, so any host of the
+    job may fail. A round never sees the keys of another round.
+
+    A client becomes a participant with its first write, or by entering a `with` block, and keeps the round alive until
+    `close`. The keys are deleted `ttl` seconds after the last participant has stopped. When the round has expired or an
+    operator has closed it, the writes and waits of its participants raise LockLost. Calls that wait for other ranks go
+    on waiting through an outage, until their timeout.
+
+    Examples:
+        >>> async with kv.rendezvous("run-7") as store:
+        ...     await store.set("master", "10.0.0.7:29500")
+        ...     print(await store.get("master"))
+        b'10.0.0.7:29500'
     """
 
     def __init__(self, round_: Round, prefix: bytes = b"", timeout: float = TIMEOUT_S) -> None:
@@ -83,7 +101,7 @@ class AsyncStore(Remade):
         self._prefix = prefix
         self._timeout = timeout
         self._repeater: Repeater | None = None
-        self._write_timeout: float | None = None  # the client's
+        self._write_timeout: float | None = None  # None means the client's timeout
 
     @classmethod
     def _open(cls, kv: ClientOperations, run_id: str, round_: int, ttl: float, timeout: float) -> "AsyncStore":
@@ -96,49 +114,120 @@ class AsyncStore(Remade):
 
     @property
     def token(self) -> Revision | None:
-        """The fencing token of the round's current incarnation; None before the first write.
+        """The fencing token of the round, or None while this client is not a participant.
 
-        A round that ended and started again has a new one.
+        A round that ends and starts again under the same name gets a new token.
         """
         current = self._round.entered
         return None if current is None else current.token
 
     def set_timeout(self, timeout: float) -> None:
-        """Set the default timeout in seconds. Clones and prefixed stores have their own."""
+        """Set the default timeout of calls that wait for other ranks. Clones and prefixed stores keep their own.
+
+        Args:
+            timeout: The new default, in seconds.
+
+        Raises:
+            InvalidRequest: The timeout is not a finite number above 0.
+        """
         check_seconds(timeout, "timeout")
         self._timeout = timeout
 
     async def set(self, key: Bytes, value: Bytes) -> None:
-        """Write a value. This wakes the ranks that wait for the key."""
+        """Write a value, and wake the ranks that wait for the key.
+
+        Args:
+            key: The key.
+            value: The value. Text is stored as UTF-8.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write(lambda kv: kv.put(self._key(key), value, lease=self._lease_id, timeout=self._write_timeout))
 
     async def get(self, key: Bytes, timeout: float | None = None) -> bytes:
-        """Wait until the key exists and return its value. `timeout` is in seconds. Raises DeadlineExceeded."""
+        """Wait until a key exists, and return its value.
+
+        Args:
+            key: The key.
+            timeout: How long to wait, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The value.
+
+        Raises:
+            DeadlineExceeded: The key did not appear in time, or the cluster was unavailable until then.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
+        """
         return (await self.multi_get([key], timeout))[0]
 
     async def add(self, key: Bytes, amount: int) -> int:
-        """Add to a number, initially 0, which `get` returns as decimal text.
+        """Add to a number atomically. A missing key counts as 0, and `get` returns the number as decimal text.
 
-        Returns the new number. Raises NotANumber.
+        Args:
+            key: The key that holds the number.
+            amount: What to add. It may be negative.
+
+        Returns:
+            The new number.
+
+        Raises:
+            NotANumber: The key holds something other than a number.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> async with kv.rendezvous("run-7") as store:
+            ...     print(await store.add("arrived", 1), await store.add("arrived", 1))
+            1 2
         """
         return await self._write(
             lambda kv: kv.increment(self._key(key), amount, lease=self._lease_id, timeout=self._write_timeout)
         )
 
     async def append(self, key: Bytes, value: Bytes) -> None:
-        """Append to a value, initially empty."""
+        """Append to a value atomically. A missing key counts as empty.
+
+        Args:
+            key: The key.
+            value: What to append.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         await self._write(
             lambda kv: kv.append(self._key(key), value, lease=self._lease_id, timeout=self._write_timeout)
         )
 
     async def compare_set(self, key: Bytes, expected: Bytes, desired: Bytes) -> bytes:
-        """Write `desired` if the value is `expected`, or if the key is missing and `expected` is empty.
+        """Replace a value atomically if it equals `expected`.
 
-        Returns the value after that.
-        If the key is missing and `expected` is not empty, it writes nothing and returns `expected`, as TCPStore does.
+        Args:
+            key: The key.
+            expected: The value that the key must have. An empty value also matches a missing key.
+            desired: The new value.
+
+        Returns:
+            The value of the key after the call. If the key is missing and `expected` is not empty, nothing is written
+            and the result is `expected`, as with TCPStore.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> async with kv.rendezvous("run-7") as store:
+            ...     print(await store.compare_set("first", "", "rank 3"))
+            ...     print(await store.compare_set("first", "", "rank 5"))
+            b'rank 3'
+            b'rank 3'
         """
         name, wanted, new = self._key(key), as_bytes(expected), as_bytes(desired)
         put = Put(name, new, lease=self._lease_id)
+        # A comparison of the value fails for a missing key, so a nested transaction handles that case.
         otherwise = self._kv.txn().if_(missing(name)).then(*([] if wanted else [put])).else_(Get(name))
         done = await self._write(
             lambda kv: (
@@ -154,13 +243,31 @@ class AsyncStore(Remade):
         return ranges_of(inner)[0].kvs[0].value
 
     async def check(self, keys: Sequence[Bytes]) -> bool:
-        """Whether all keys exist; True for an empty list. A queue that is not empty counts as an existing key."""
+        """Check whether keys exist, without waiting for them. A queue that has items counts as an existing key.
+
+        Args:
+            keys: The keys.
+
+        Returns:
+            True if all keys exist, or if the list is empty.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return not await self._ask(lambda: self._missing(keys, 1))
 
     async def wait(self, keys: Sequence[Bytes], timeout: float | None = None) -> None:
-        """Wait until all keys exist, for `timeout` seconds at most.
+        """Wait until all keys exist. A queue that has items counts as an existing key.
 
-        A queue that is not empty counts as an existing key. Raises DeadlineExceeded.
+        Args:
+            keys: The keys.
+            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+
+        Raises:
+            DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
+                up to ten missing keys.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
         """
         deadline = self._deadline(timeout)
         start, size = 0, KEYS_PER_READ
@@ -170,19 +277,22 @@ class AsyncStore(Remade):
                 while missing:
                     missing, found_bytes = await self._still_missing(missing, deadline)
                     came_bytes += found_bytes
-                    if missing:  # ranks arrive in some order: once the last of these exists, most do
+                    # Wait for the last missing key instead of waking up for each key. Ranks tend to arrive in order, so
+                    # most keys exist by then.
+                    if missing:
                         await self._still_missing(missing[-1:], deadline)
             except DeadlineExceeded:
                 raise await self._timeout_error(keys, start) from None
             start += size
+            # The answers contain the values, so the batches grow only while the values are small.
             if came_bytes < SMALL_READ_BYTES:
                 size = min(4 * size, KEYS_PER_WAIT // 2)
 
     async def _still_missing(self, keys: list[Bytes], deadline: Deadline) -> tuple[list[Bytes], int]:
         """Wait until any of the keys exists.
 
-        Returns those that do not exist then, and the size of the values found in bytes.
-        Raises DeadlineExceeded.
+        Returns the keys that are still missing, and the total size in bytes of the values found. Raises
+        DeadlineExceeded.
         """
         either = [name for key in keys for name in (self._key(key), self._bounds_key(key))]
         found = await self._wait(either, deadline, any=True)
@@ -193,9 +303,29 @@ class AsyncStore(Remade):
         return missing, sum(len(kv.value) for kv in found.kvs if kv is not None)
 
     async def multi_get(self, keys: Sequence[Bytes], timeout: float | None = None) -> list[bytes]:
-        """Wait until all keys exist and return their values. `timeout` is in seconds. Raises DeadlineExceeded."""
+        """Wait until all keys exist, and return their values.
+
+        Args:
+            keys: The keys.
+            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The values, in the order of `keys`.
+
+        Raises:
+            DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
+                up to ten missing keys.
+            LockLost: The round has ended.
+            RaftKVError: The cluster has refused the call.
+
+        Examples:
+            >>> async with kv.rendezvous("run-7") as store:
+            ...     await store.multi_set(["rank/0", "rank/1"], ["host-a", "host-b"])
+            ...     print(await store.multi_get(["rank/0", "rank/1"]))
+            [b'host-a', b'host-b']
+        """
         deadline = self._deadline(timeout)
-        names = [key if type(key) is bytes else as_bytes(key) for key in keys]  # without a call for each
+        names = [key if type(key) is bytes else as_bytes(key) for key in keys]  # saves a function call per key
         values: list[bytes] = []
         for start in range(0, len(names), KEYS_PER_WAIT):
             part = names[start : start + KEYS_PER_WAIT]
@@ -207,13 +337,14 @@ class AsyncStore(Remade):
         return values
 
     async def _values(self, names: list[bytes], timeout_s: float) -> list[bytes]:
-        """One wait until all exist."""
+        """Make one attempt to wait until all keys exist, and return their values."""
         prefix, joined = self._key(""), b"\0".join(names)
+        # The compact request separates the keys by zero bytes, so no key may contain a zero byte.
         if len(names) >= MANY_KEYS and joined.count(0) < len(names):
-            with suppress(Unsupported):  # by older members, and by etcd
+            with suppress(Unsupported):  # older members and etcd do not know this request
                 values: list[bytes] = (await self._kv._wait(wait_values(prefix, joined), timeout_s))[2]
                 return values
-        # On etcd each key that comes makes the client read all keys of its wait again, so the waits are short.
+        # On etcd, each new key makes the client read all keys of its wait again, so each wait has only a few keys.
         deadline, values = Deadline(timeout_s), []
         for start in range(0, len(names), MANY_KEYS):
             part = [prefix + name for name in names[start : start + MANY_KEYS]]
@@ -224,7 +355,20 @@ class AsyncStore(Remade):
         return values
 
     async def multi_set(self, keys: Sequence[Bytes], values: Sequence[Bytes]) -> None:
-        """Write several values: up to 64 and 1 MiB in one transaction, more in several. Raises InvalidRequest."""
+        """Write several values.
+
+        Up to 64 keys with a total of 1 MiB are written atomically. More are split into several transactions, so an
+        error can leave only some of them written.
+
+        Args:
+            keys: The keys.
+            values: One value for each key, in the same order.
+
+        Raises:
+            InvalidRequest: The two lists differ in length.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         if len(keys) != len(values):
             raise InvalidRequest(f"{len(keys)} keys and {len(values)} values")
         pairs = {self._key(key): as_bytes(value) for key, value in zip(keys, values, strict=True)}
@@ -241,21 +385,55 @@ class AsyncStore(Remade):
                 await self._commit([], *puts)
 
     async def delete_key(self, key: Bytes) -> bool:
-        """Delete a key. Returns whether it existed."""
+        """Delete a key. A queue of the same name is not affected.
+
+        Args:
+            key: The key.
+
+        Returns:
+            Whether the key existed.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return bool(await self._write(lambda kv: kv.delete(self._key(key), timeout=self._write_timeout)))
 
     async def num_keys(self) -> int:
-        """The number of keys of the whole round, also through a prefixed store. Queues are not counted."""
+        """Count the keys of the whole round, even if this store has a prefix.
+
+        Returns:
+            The number of keys, without queues and barriers.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         return (await self._ask(lambda: self._kv.range(prefix=self._round.prefix + b"k/", count_only=True))).count
 
     async def list_keys(self) -> list[bytes]:
-        """The keys with this store's prefix, which is cut off. Queues are not listed."""
+        """List the keys that have this store's prefix.
+
+        Returns:
+            The keys in sorted order, with the prefix removed. Queues and barriers are not listed.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         start = self._round.prefix + b"k/" + self._prefix
         found = await self._ask(lambda: self._kv.range(prefix=start, keys_only=True))
         return [kv.key[len(start) :] for kv in found.kvs]
 
     async def queue_push(self, key: Bytes, value: Bytes) -> None:
-        """Append to a first-in, first-out queue. This wakes the ranks that wait for an item."""
+        """Append an item to a first-in, first-out queue, and wake the ranks that wait for an item.
+
+        Args:
+            key: The name of the queue.
+            value: The item.
+
+        Raises:
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         while True:
             head, tail, unchanged = await self._bounds(key)
             item = Put(self._item(key, tail), value, lease=self._lease_id)
@@ -263,9 +441,27 @@ class AsyncStore(Remade):
                 return
 
     async def queue_pop(self, key: Bytes, block: bool = True, timeout: float | None = None) -> bytes:
-        """Remove and return the first item of a queue; wait for one for `timeout` seconds at most.
+        """Remove the first item of a queue, and return it. Each item goes to only one caller.
 
-        Raises DeadlineExceeded. Without `block` it does not wait, and raises QueueEmpty.
+        Args:
+            key: The name of the queue.
+            block: Whether to wait for an item if the queue is empty.
+            timeout: How long to wait for an item, in seconds. None means the store's `timeout`.
+
+        Returns:
+            The item.
+
+        Raises:
+            QueueEmpty: The queue is empty, and `block` is false.
+            DeadlineExceeded: No item arrived in time.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
+
+        Examples:
+            >>> async with kv.rendezvous("run-7") as store:
+            ...     await store.queue_push("shards", "shard-1")
+            ...     print(await store.queue_pop("shards"))
+            b'shard-1'
         """
         deadline = self._deadline(timeout)
         while True:
@@ -282,14 +478,35 @@ class AsyncStore(Remade):
                 return ranges_of(taken)[0].kvs[0].value
 
     async def queue_len(self, key: Bytes) -> int:
-        """The number of items in a queue."""
+        """Count the items of a queue.
+
+        Args:
+            key: The name of the queue.
+
+        Returns:
+            The number of items, which is 0 for a queue that was never used.
+
+        Raises:
+            RaftKVError: The cluster is unavailable, or has refused the call.
+        """
         head, tail, _ = await self._bounds(key)
         return tail - head
 
     async def barrier(self, key: Bytes, world_size: int, timeout: float | None = None) -> None:
-        """Wait until `world_size` ranks have called this, for `timeout` seconds at most.
+        """Wait until `world_size` ranks have reached this barrier.
 
-        A key serves for one barrier: later calls with it return at once. Raises DeadlineExceeded.
+        A barrier opens once and stays open, so use a new key for each barrier. Every call counts as an arrival, even a
+        call that times out.
+
+        Args:
+            key: The name of the barrier.
+            world_size: The number of arrivals that opens the barrier.
+            timeout: How long to wait for the other ranks, in seconds. None means the store's `timeout`.
+
+        Raises:
+            DeadlineExceeded: The other ranks did not arrive in time.
+            LockLost: The round has ended.
+            RaftKVError: The cluster is unavailable, or has refused the call.
         """
         deadline = self._deadline(timeout)
         arrived = await self._arrive(key, world_size)
@@ -300,7 +517,7 @@ class AsyncStore(Remade):
             )
 
     async def _arrive(self, key: Bytes, world_size: int) -> int:
-        """Count this rank at a barrier, which the last one opens. Returns the rank's number."""
+        """Count this rank at a barrier, and open the barrier if it is the last. Returns its position, from 1."""
         name, lease, timeout = self._barrier_key(key), self._lease_id, self._write_timeout
         arrived = await self._write(lambda kv: kv.increment(name + b"/n", lease=lease, timeout=timeout))
         if arrived >= world_size:
@@ -313,15 +530,30 @@ class AsyncStore(Remade):
         return await self._wait([self._barrier_key(key) + b"/open"], deadline) is not None
 
     def prefixed(self, prefix: Bytes) -> "AsyncStore":
-        """The same store with `prefix/` in front of all keys. Prefixes can be nested, as those of PrefixStore."""
+        """Make a view of this store that puts `prefix/` in front of all keys, as torch's PrefixStore does.
+
+        Args:
+            prefix: The prefix, without the slash. It is added to any prefix that this store already has.
+
+        Returns:
+            A store for the same round. It starts with this store's timeout.
+        """
         return AsyncStore(self._round, self._prefix + as_bytes(prefix) + b"/", self._timeout)
 
     def clone(self) -> "AsyncStore":
-        """Another object for the same store, with its own timeout."""
+        """Make another object for the same store.
+
+        Returns:
+            A store with the same round and prefix, whose timeout can be set separately.
+        """
         return AsyncStore(self._round, self._prefix, self._timeout)
 
     async def close(self) -> None:
-        """Stop keeping the round alive. It ends `ttl` seconds after its last participant has stopped."""
+        """Stop keeping the round alive, also for all clones and prefixed views of this store.
+
+        The round ends `ttl` seconds after its last participant has stopped. The end of a `with` block calls this.
+        It sends no request, so it raises no error during an outage.
+        """
         await self._round.leave()
 
     async def __aenter__(self) -> "AsyncStore":
@@ -332,7 +564,7 @@ class AsyncStore(Remade):
         await self.close()
 
     async def _note_ranks(self, names: Sequence[str]) -> None:
-        """Write down who takes part, by rank, for `raftkv rendezvous`."""
+        """Record the names of the participants by rank, so that `raftkv rendezvous` can show them."""
         text = json.dumps(names)
         if len(text) <= RANKS_BYTES_MAX:
             await self._write(lambda kv: kv.put(self._round.prefix + RANKS, text, lease=self._lease_id))
@@ -340,16 +572,17 @@ class AsyncStore(Remade):
     # For the TCPStore proxy, whose clients wait and read in separate requests.
 
     def _patient(self, repeater: Repeater) -> "AsyncStore":
-        """The same store without timeouts. `repeater` makes each single request, so no step of a call is done twice.
+        """Return a view of this store without timeouts, for a proxy that has to outlast outages.
 
-        A write is one call of the client however long it takes: only then does its session apply it exactly once.
+        `repeater` repeats single requests, not whole methods, so no step of a method is done twice. A write stays one
+        call of the client however long it takes, because only then does the session apply it exactly once.
         """
         store = AsyncStore(self._round, self._prefix, FOR_EVER_S)
         store._repeater, store._write_timeout = repeater, FOR_EVER_S
         return store
 
     async def _read(self, keys: Sequence[Bytes]) -> list[bytes]:
-        """The values at this moment; empty for keys that do not exist. Raises DeadlineExceeded."""
+        """Read the current values without waiting for the keys. A missing key gives b"". Raises DeadlineExceeded."""
         await self._ask(self._round.incarnation)
         always_exists = self._round.prefix + b"life"  # so that the wait is answered at once
         deadline = self._deadline(None)
@@ -363,14 +596,14 @@ class AsyncStore(Remade):
         return values
 
     async def _wait_for_value_or_item(self, key: Bytes, timeout: float) -> bool:
-        """As `wait` for one key. Returns whether it is a queue. Raises DeadlineExceeded."""
+        """Wait for one key as `wait` does. Returns True if it is a queue and not a value. Raises DeadlineExceeded."""
         found = await self._wait([self._key(key), self._bounds_key(key)], self._deadline(timeout), any=True)
         if found is None:
             raise await self._timeout_error([key])
         return found.kvs[0] is None
 
     def _turn(self, key: Bytes) -> "AsyncLock":
-        """The lock for one client at a time to wait for an item of a queue and then take it."""
+        """Return the lock that lets one client at a time wait for an item of this queue and then pop it."""
         from raftkv.client.recipes.lock import AsyncLock
 
         return AsyncLock(self._kv, self._round.prefix + b"w/" + self._prefix + as_bytes(key))
@@ -391,7 +624,7 @@ class AsyncStore(Remade):
         return Deadline(self._timeout if timeout is None else timeout)
 
     async def _ask(self, request: Callable[[], Awaitable[T]], *, is_repeatable: bool = True) -> T:
-        """Make a request: once, unless this store is patient."""
+        """Make a request once, or through the repeater if this store was made by `_patient`."""
         result: T = await (request() if self._repeater is None else self._repeater(request, is_repeatable))
         return result
 
@@ -410,11 +643,11 @@ class AsyncStore(Remade):
         )
 
     async def _wait(self, names: Sequence[bytes], deadline: Deadline, *, any: bool = False) -> WaitResult | None:
-        """Wait until they exist, as `_repeat` does."""
+        """Wait until all of these keys exist, or any of them. The result and the errors are those of `_repeat`."""
         return await self._repeat(lambda timeout_s: self._kv.wait_for(names, any=any, timeout=timeout_s), deadline)
 
     async def _repeat(self, wait: Callable[[float], Awaitable[T]], deadline: Deadline) -> T | None:
-        """Repeat a wait until it is answered; None when the deadline passed.
+        """Repeat a waiting request until it is answered. Returns None if the deadline passes first.
 
         Raises LockLost when the incarnation that this client is in ends.
         """
@@ -424,6 +657,7 @@ class AsyncStore(Remade):
             if self._round.entered is not None and (current := await self._resumed(deadline)) is None:
                 return None
             lease = None if current is None else current.lease
+            # The lease was lost in the last attempt, and could not be resumed. So the incarnation has ended.
             if lost is not None and lease in (lost, None):  # None: the store was closed meanwhile
                 raise await self._round.ended()
             try:
@@ -432,10 +666,13 @@ class AsyncStore(Remade):
                     lease.check()  # the answer may come from the next incarnation
                 return found
             except LockLost:
-                lost = lease  # this client could not renew it, but the incarnation may have outlived the outage
+                lost = lease  # renewal failed, but the incarnation may have outlived the outage
 
     async def _resumed(self, deadline: Deadline) -> RoundIncarnation | None:
-        """The incarnation that this client is in; None if the cluster is away until the deadline. Raises LockLost."""
+        """Return this client's incarnation, or None if the cluster is unavailable until the deadline.
+
+        Raises LockLost.
+        """
         while True:
             try:
                 return await self._ask(self._round.incarnation)
@@ -447,7 +684,7 @@ class AsyncStore(Remade):
                 return None
 
     async def _bounds(self, key: Bytes) -> tuple[int, int, Compare]:
-        """The numbers of a queue's first item and of its next one, and the condition that they are unchanged."""
+        """Return the numbers of a queue's first item and next new item, and a condition that both are unchanged."""
         name = self._bounds_key(key)
         kv = await self._ask(lambda: self._kv.get_kv(name))
         if kv is None:
@@ -460,9 +697,9 @@ class AsyncStore(Remade):
         return Delete(name) if head == tail else Put(name, b"%d %d" % (head, tail), lease=self._lease_id)
 
     async def _missing(self, keys: Sequence[Bytes], enough: int, deadline: Deadline | None = None) -> list[Bytes]:
-        """The keys that have neither a value nor a queue with items. It reads 64 keys with each request.
+        """Return the keys that have neither a value nor a queue with items.
 
-        It stops when it has found `enough`. Raises DeadlineExceeded.
+        Each request checks 64 keys. The search stops when `enough` keys were found. Raises DeadlineExceeded.
         """
         absent: list[Bytes] = []
         for start in range(0, len(keys), OPERATIONS_PER_TXN):
@@ -478,8 +715,9 @@ class AsyncStore(Remade):
         return absent
 
     async def _timeout_error(self, keys: Sequence[Bytes], start: int = 0) -> DeadlineExceeded:
-        """The error of a wait for these keys, which names those that are missing. Those before `start` have come."""
-        text = "timeout: timed out waiting for"  # programs look for TCPStore's word, and for that of earlier versions
+        """Make the timeout error of a wait, which names the missing keys. The keys before index `start` exist."""
+        # Programs match on "timeout" (TCPStore's word) or "timed out" (that of earlier raftkv versions).
+        text = "timeout: timed out waiting for"
         if len(keys) == 1:
             return DeadlineExceeded(f"{text} {as_bytes(keys[0])!r}")
         try:

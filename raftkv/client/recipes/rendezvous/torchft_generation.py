@@ -27,21 +27,21 @@ from raftkv.errors import LeaseExists, LeaseNotFound, LockLost
 from raftkv.wire.commands import prefix_range_end
 
 OWNER_PREFIX: Final = "generation/"
-"""What a lighthouse's name in the election starts with. Those of version 0.3.2 and older do not have it."""
+"""The prefix of a lighthouse's name in the election. Lighthouses of version 0.3.2 and older do not use it."""
 
 
 ENDED: Final = "ended"
-"""In the details of LockLost, if the generation has ended. After another LockLost, a host joins the job again."""
+"""The key in `LockLost.details` that says that the generation has ended. Without it, a host joins the job again."""
 
 
 class Generation:
-    """The generation of a job that one host, or one operator, has found."""
+    """The generation of a torchft job, as one host or one operator sees it."""
 
     def __init__(self, kv: ClientOperations, job: str) -> None:
         self.number: Revision = 0
-        """0: none was found yet."""
+        """The create revision of the key `generation`, or 0 if no generation was found yet."""
         self.is_own = False
-        """This object has begun it."""
+        """Whether this object began the generation."""
         self.prefix = PREFIX + f"{job}{SUFFIX}/job/".encode()
         self.key = self.prefix + b"generation"
         self.finished_key = self.prefix + b"finished"
@@ -55,17 +55,18 @@ class Generation:
 
     @property
     def goes_on(self) -> Compare:
-        """The condition for writes of this host."""
+        """The condition that this generation still exists. It guards the writes of this host."""
         return CreateRevision(self.key) == self.number
 
     async def find(self) -> bool:
-        """Take the present generation. Returns whether there is one."""
+        """Read the current generation into this object. Returns whether there is one."""
         if (found := await self._kv.get_kv(self.key)) is not None:
             self.number, self._lease_id = found.create_revision, found.lease
         return found is not None
 
     async def begin(self) -> None:
-        """For a new host: take the present generation, or begin one."""
+        """Join the current generation as a new host, or begin a generation if there is none."""
+        # A finished job whose last host did not end it is ended first, so that this host starts a new job.
         if await self.find():
             await self.end_if_finished()
         lease_id = draw_lease_id()
@@ -80,21 +81,25 @@ class Generation:
             await self._revoke(lease_id)
 
     async def may_return(self) -> bool:
-        """For a host that was cut off: whether it may join now, or has to ask again. Raises LockLost."""
+        """Return whether a host that was cut off may rejoin now. After False, the host has to ask again.
+
+        Raises LockLost if the generation has ended.
+        """
         hosts = Range(self._lead, prefix_range_end(self._lead), count_only=True)
         reads = Get(self.key), Get(self.finished_key), Get(job_prefix(self._job) + QUORUM), hosts
         generation, finished, quorum, connected = await read(self._kv, *reads)
         await self._check(generation.kvs)
         if not finished.kvs or finished.kvs[0].create_revision == self.seen_finished:
             return True
-        # Another host has finished while this one was away. If the remaining ones finish too, it would train alone.
+        # Another host finished while this host was away. If the remaining hosts finish too, this host would train
+        # alone. So it rejoins only after a newer quorum has shown that the job continues.
         if connected.count:
             return bool(quorum.kvs) and quorum.kvs[0].mod_revision > finished.kvs[0].mod_revision
         await self.end_if_finished()
         return False
 
     async def follow(self) -> None:
-        """Watch the generation while this host takes part. Raises LockLost."""
+        """Watch the generation while this host takes part. Raises LockLost when the generation ends."""
         found = await self._kv.range(prefix=self.prefix)
         await self._check([one for one in found.kvs if one.key == self.key])
         self.seen_finished = next((one.create_revision for one in found.kvs if one.key == self.finished_key), 0)
@@ -106,12 +111,12 @@ class Generation:
                     self.seen_finished = event.kv.create_revision
 
     async def renew(self) -> None:
-        """Keep the record for another day. This writes no history."""
+        """Renew the generation's lease for another day. A renewal creates no revision."""
         with suppress(LeaseNotFound):  # `follow` reports the end
             await self._kv.lease_keep_alive_once(self._lease_id)
 
     async def ended(self) -> LockLost:
-        """The error for a host whose generation is gone. Raises the error of reading the reason."""
+        """Make the error for a host whose generation is gone. Raises RaftKVError if the reason cannot be read."""
         closed = await self._kv.get_kv(closed_key(self.prefix, self.number))
         if closed is not None:
             return self.closed(closed.value.decode(errors="replace"))
@@ -126,7 +131,7 @@ class Generation:
         return LockLost(f"job {self._job!r} has ended: {reason}", details={ENDED: True, REASON: reason})
 
     async def finish(self) -> None:
-        """Write down that the work of this host has succeeded."""
+        """Record that the work of this host has succeeded."""
         txn = self._kv.txn().if_(self.goes_on).then(Put(self.finished_key, "", lease=self._lease_id))
         await reserve.commit(self._kv, txn, ends_work=True)
 
@@ -135,7 +140,8 @@ class Generation:
         conditions = self.goes_on, exists(self.finished_key), Version(self._lead, prefix=True) == 0
         txn = self._kv.txn().if_(*conditions).then(Delete(self.key), Delete(self.finished_key)).else_(Get(self.key))
         done = await reserve.commit(self._kv, txn, ends_work=True)
-        # An earlier attempt may have succeeded without an answer. The lease serves no other generation.
+        # An earlier attempt may have deleted the key although its answer was lost. Revoking is safe in that case too,
+        # because no other generation uses this lease.
         if done.succeeded or not self._is_in(ranges_of(done)[0].kvs):
             await self._revoke(self._lease_id)
 

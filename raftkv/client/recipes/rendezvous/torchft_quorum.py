@@ -1,17 +1,17 @@
 """Who takes part in the next step of a torchft job: the rules of torchft's lighthouse, without I/O.
 
-raftkv/torch/lighthouse_host.py carries them out. The keys of a job are those of the round `JOB.torchft`
-(round.py):
+raftkv/torch/lighthouse_host.py applies these rules. A *call* is a replica's gRPC request for the next quorum. The keys
+of a job are those of the round `JOB.torchft` (round.py):
 
-- `replica/ID`: the replica sends heartbeats to the lighthouse on its host. The value is its waiting or its last call:
-  CALL_BYTES drawn at random, then torchft's QuorumMember. It is empty before the first call.
-- `quorum`: the options of the job, and its last quorum. Only the elected lighthouse forms new ones.
-- `quorum-members`: the QuorumMembers when the list of replicas last changed. `quorum` has only what has changed since
-  then, because all of it is written with each step.
+- `replica/ID` exists while the replica sends heartbeats to the lighthouse on its host. The value is its waiting or its
+  last call: a random id of CALL_BYTES bytes, then torchft's QuorumMember. It is empty before the first call.
+- `quorum`: the options of the job, and its last quorum. Only the elected lighthouse forms new quorums.
+- `quorum-members`: the QuorumMembers as they were when the list of replicas last changed. `quorum` stores only the
+  differences from these, because it is rewritten with each training step.
 - `lead/`: the election.
 
-A quorum names the calls that it answers, and those that earlier ones have answered while their replicas still compute.
-All others wait. So no order of writes, retries and reads can answer a call twice, or count it for two quorums.
+A quorum lists the calls that it answers, and the already answered calls of replicas that are still computing. Every
+other call is waiting. So no order of writes, retries and reads can answer a call twice, or count it for two quorums.
 """
 
 from typing import Final, Mapping, NamedTuple
@@ -30,11 +30,11 @@ REPLICA: Final = b"replica/"
 QUORUM: Final = b"quorum"
 MEMBERS: Final = b"quorum-members"
 LEAD: Final = b"lead"
-SUCCEEDED: Final = b"succeeded"  # the work of a host; operators can see this after the generation has ended
-NAMES_MAX: Final = 10  # in a list of a message
+SUCCEEDED: Final = b"succeeded"  # A host has succeeded. Operators can still see this key after the generation ends.
+NAMES_MAX: Final = 10  # the most replicas that one list in a message names
 
-_REPLICA_ID, _ADDRESS, _STEP, _SHRINK_ONLY, _COMMIT_FAILURES = 1, 2, 4, 6, 8  # fields of QuorumMember
-_FIXED_BYTES: Final = {1: 8, 5: 4}  # of other types of fields
+_REPLICA_ID, _ADDRESS, _STEP, _SHRINK_ONLY, _COMMIT_FAILURES = 1, 2, 4, 6, 8  # protobuf field numbers
+_FIXED_BYTES: Final = {1: 8, 5: 4}  # the sizes of protobuf's fixed-width wire types
 
 
 def job_prefix(job: str) -> bytes:
@@ -52,9 +52,9 @@ class Options(NamedTuple):
 
 
 class QuorumMember(NamedTuple):
-    """The fields of torchft's message of this name that the rules and operators read.
+    """The fields of torchft's message QuorumMember that the rules and the operator's view need.
 
-    torchft gets the message as it came, because newer versions add fields.
+    torchft gets the original bytes of the message back, because newer versions add fields.
     """
 
     replica_id: str
@@ -68,29 +68,31 @@ class Replica(NamedTuple):
     """A replica that sends heartbeats, as the elected lighthouse sees it."""
 
     call: bytes
-    """The value of its key."""
+    """The value of the replica's key."""
     since_ms: Milliseconds
-    """When this call came."""
+    """When the elected lighthouse first saw this call."""
 
 
 class Quorum(NamedTuple):
-    """The last quorum of a job. One without calls stands for none."""
+    """The last quorum of a job. A Quorum without calls means that no quorum has been formed yet."""
 
     number: int
     created_ms: Milliseconds
-    """By the wall clock. Only torchft's clients read it."""
+    """The wall-clock time at which the quorum was formed. Only torchft's clients read it."""
     calls: dict[str, bytes]
-    """The calls that it answers, by replica id."""
+    """The calls that this quorum answers, by replica id."""
     answered: dict[str, bytes]
-    """The calls of other replicas that earlier quorums have answered, without their messages."""
+    """The ids of other replicas' calls that earlier quorums have answered, by replica id."""
 
     def changes(self, options: Options, values: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-        """What to write to the keys QUORUM and MEMBERS, given their present values."""
+        """Return the new values of the keys QUORUM and MEMBERS that store this quorum, given their current values."""
         members = _members(values)
         written: dict[bytes, bytes] = {}
         if members.keys() != self.calls.keys():
             members = {name: call[CALL_BYTES:] for name, call in self.calls.items()}
             written[MEMBERS] = msgpack.packb(members)
+        # Each call is stored as its id, the length of the prefix that it shares with its entry in MEMBERS, and the rest
+        # of its message.
         calls: list[tuple[bytes, int, bytes]] = []
         for name, message in members.items():
             call, new = self.calls[name][:CALL_BYTES], self.calls[name][CALL_BYTES:]
@@ -102,7 +104,7 @@ class Quorum(NamedTuple):
 
     @classmethod
     def read(cls, values: Mapping[bytes, bytes]) -> "tuple[Options, Quorum]":
-        """The options of the job and its last quorum, from the values of both keys."""
+        """Decode the options of the job and its last quorum from the values of the keys QUORUM and MEMBERS."""
         options, number, created_ms, written, answered = msgpack.unpackb(values[QUORUM])
         calls = {
             name: call + message[:same] + rest
@@ -115,7 +117,7 @@ class Quorum(NamedTuple):
         return call[:CALL_BYTES] not in (b"", self.calls.get(name, b"")[:CALL_BYTES], self.answered.get(name))
 
     def message(self) -> bytes:
-        """torchft's LighthouseQuorumResponse."""
+        """Encode this quorum as torchft's protobuf message LighthouseQuorumResponse."""
         members = (b"\x12" + sized(call[CALL_BYTES:]) for call in self.calls.values())
         created = b"\x08" + varint(self.created_ms // 1000) + b"\x10" + varint(self.created_ms % 1000 * 1_000_000)
         return b"\x0a" + sized(b"\x08" + varint(self.number) + b"".join(members) + b"\x1a" + sized(created))
@@ -130,21 +132,22 @@ class Waiting(NamedTuple):
     """Why there is no new quorum yet."""
 
     reason: str
-    """Empty: no replica waits for one."""
+    """The explanation for logs. It is empty if no replica waits for a quorum."""
     missing: list[str]
-    """The replicas that it waits for."""
+    """The replicas that the next quorum waits for."""
 
 
 def next_quorum(
     replicas: Mapping[str, Replica], last: Quorum, options: Options, now_ms: Milliseconds, created_ms: Milliseconds
 ) -> Quorum | Waiting:
-    """The next quorum, by the rules of torchft's lighthouse, or what it waits for.
+    """Form the next quorum by the rules of torchft's lighthouse, or return what it is waiting for.
 
-    `now_ms`: by the clock of `Replica.since_ms`.
+    `now_ms` is on the same clock as `Replica.since_ms`.
     """
     joined = {name: replica.call for name, replica in replicas.items() if last.awaits(name, replica.call)}
     if not joined:
         return Waiting("", [])
+    # If all members of the last quorum are waiting again, the next quorum forms at once, without these checks.
     if not last.calls or not last.calls.keys() <= joined.keys():
         absent = sorted(replicas.keys() - joined.keys())
         if len(joined) < options.min_replicas:
@@ -159,7 +162,7 @@ def next_quorum(
         calls = {name: call for name, call in calls.items() if name in last.calls}
         if not calls:
             return Waiting("a replica accepts only members of the last quorum", list(last.calls))
-    # Managers build new process groups when the number has changed, and only then.
+    # torchft's managers build new process groups if and only if the quorum's number has changed.
     is_new = calls.keys() != last.calls.keys() or any(members[name].commit_failures for name in calls)
     computing = {name: one.call[:CALL_BYTES] for name, one in replicas.items() if one.call and name not in joined}
     return Quorum(last.number + is_new, created_ms, calls, computing)
@@ -168,9 +171,10 @@ def next_quorum(
 def describe_wait(
     calls: Mapping[str, bytes], last: Quorum, options: Options, uncounted: Mapping[str, str] | None = None
 ) -> str:
-    """Who waits for the next quorum and who is missing, for logs. `calls`: the values of the replicas' keys.
+    """Describe for a log which replicas wait for the next quorum and which are missing.
 
-    `uncounted`: the replicas that wait on this host although their keys do not say so, each with the reason.
+    `calls` has the values of the replicas' keys. `uncounted` has the replicas that wait on this host although their
+    keys do not show it, each with the reason.
     """
     uncounted = uncounted or {}
     waiting = {name for name, call in calls.items() if last.awaits(name, call)} | uncounted.keys()
@@ -203,7 +207,10 @@ def read_member(message: bytes) -> QuorumMember:
 
 
 def read_fields(message: bytes) -> dict[int, int | bytes]:
-    """The fields of a protobuf message by number; of repeated ones the last. Raises InvalidRequest."""
+    """Decode a protobuf message into its fields by number.
+
+    A repeated field keeps its last value. Raises InvalidRequest.
+    """
     fields: dict[int, int | bytes] = {}
     position = 0
     try:
@@ -224,7 +231,7 @@ def read_fields(message: bytes) -> dict[int, int | bytes]:
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """A number and the position behind it. Raises IndexError."""
+    """Return the varint at `position` and the position after it. Raises IndexError if the data ends first."""
     number = shift = 0
     while data[position] > 0x7F:
         number |= (data[position] & 0x7F) << shift
@@ -234,5 +241,5 @@ def _read_varint(data: bytes, position: int) -> tuple[int, int]:
 
 
 def sized(data: bytes) -> bytes:
-    """The bytes of a protobuf field of text, bytes or a message."""
+    """Prefix `data` with its length, as protobuf encodes a string, bytes or a nested message."""
     return varint(len(data)) + data

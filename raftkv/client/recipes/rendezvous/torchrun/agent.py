@@ -37,19 +37,19 @@ from raftkv.errors import Compacted, LeaseNotFound, RaftKVError, WatchCompacted
 FIRST_REPORT_S: Final = 5.0
 REPORT_EVERY_S: Final = 30.0
 LOOK_EVERY_S: Final = 1.0
-"""At the agent's own clock and state. It sends no request for that."""
+"""How often a waiting agent checks its own clock and state. The check sends no request."""
 SHORT_REQUEST_S: Final = 5.0
 EXPIRY_S: Final = 2.0
-"""From the end of a lease until every agent has the record that follows from it."""
+"""The time allowed from the expiry of a node's lease until every agent has the resulting record."""
 
 _REPAIRED: Final = (LeaseNotFound, Compacted, WatchCompacted)
-"""After these errors the agent takes a new lease, or reads again."""
+"""Errors from which the agent recovers by itself, by taking a new lease or by reading again."""
 
 T = TypeVar("T")
 
 
 class RunEnded(Exception):
-    """The run has ended, or has gone on without this node. The text says how."""
+    """The run has ended, or has continued without this node. The message says how."""
 
 
 class NotNeeded(RunEnded):
@@ -61,12 +61,15 @@ class NoRound(Exception):
 
 
 class Agent:
-    """For the asyncio client. `log` gets the lines for the user. Other threads may read `is_round_over` and `end`."""
+    """One node's agent in a run. It runs in the event loop of an asyncio client.
+
+    `log` receives the lines for the user. Other threads may read `is_round_over` and `end`.
+    """
 
     def __init__(self, kv: ClientOperations, settings: Settings, log: Callable[[str], None]) -> None:
         self.settings = settings
         self.round: Run | None = None
-        """The record with which the round began in which this node has workers."""
+        """The record with which this node's current round began, or None while the node is in no round."""
         self._kv = kv
         self._log = log
         self._title = f"run {settings.run_id!r}"
@@ -77,7 +80,7 @@ class Agent:
         self._node = Node(node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0)
         self._had_place = False
         self._was_awaited = False
-        """It has come while the run was waiting for nodes."""
+        """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
         self._lapses_before = 0
         self._agents_store: AsyncStore | None = None
         self._serves_workers = False
@@ -96,7 +99,7 @@ class Agent:
 
     @property
     def is_round_over(self) -> bool:
-        """Whether the workers have to stop. An outage alone is no reason, unless the settings say so."""
+        """Whether the workers have to stop. An outage alone does not stop them, unless `stops_when_cut_off` is set."""
         began, run = self.round, self._record.run
         if began is None or run is None or self.end is not None:
             return True
@@ -104,11 +107,11 @@ class Agent:
 
     @property
     def must_stop_now(self) -> bool:
-        """Whether the others may go on without this node, and the settings forbid that its workers still run then."""
+        """Whether `stops_when_cut_off` is set and this node's lease may have expired during this round."""
         return self.settings.stops_when_cut_off and self._presence.lapses > self._lapses_before
 
     def check(self) -> None:
-        """For the thread that watches the workers. Logs outages. Raises RunEnded."""
+        """Log outages, and raise RunEnded if the run has ended. The thread that monitors the workers calls this."""
         self._presence.check()
         if self.end is not None:
             raise self._ended(self.end)
@@ -118,9 +121,9 @@ class Agent:
             self._log_trouble("the workers go on without the cluster")
 
     async def join(self, *, has_failed: bool = False, is_restartable: bool = False) -> Run:
-        """Wait for a place in the next round. The workers of the last one must have stopped.
+        """Wait for a place in the next round. The workers of the previous round must have stopped.
 
-        Raises RunEnded, NoRound, Refused, and RaftKVError if the cluster refuses this client or was never reached.
+        Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client or was never reached.
         """
         self._become(state=READY, has_failed=has_failed, is_restartable=is_restartable)
         await self._quit_round()
@@ -149,9 +152,10 @@ class Agent:
             self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
 
     def _begins_another_run(self) -> bool:
-        """Whether the run has ended, and this command is a job of its own that has only come too early.
+        """Whether the run has ended and this node should begin a new run with the same id.
 
-        A node that was out of touch cannot know that.
+        That is so for a new job that was started just before the old one ended. A node that lost contact with the
+        cluster cannot know whether it belongs to the old job.
         """
         run = self._record.run
         if run is None or run.state not in (ENDED, FAILED) or self._had_place:
@@ -159,7 +163,10 @@ class Agent:
         return run.was_abandoned or not (self.settings.is_spare or self._was_awaited or self._presence.lapses)
 
     async def _wait_for_place(self, deadline: Deadline) -> Run | None:
-        """None: the run has ended, and this node begins another one."""
+        """Wait for a round that includes this node.
+
+        Returns None if the run has ended and this node begins a new one.
+        """
         report_at, behind, behind_since = monotonic() + FIRST_REPORT_S, "", 0.0
         self._last_note = ""
         while True:
@@ -178,6 +185,8 @@ class Agent:
             if trouble is not None and not (is_temporary(trouble) or isinstance(trouble, _REPAIRED)):
                 raise trouble
             self._log_trouble("this node waits for the cluster")
+            # A round is running without this node, although its key is published. The node waits for a free place:
+            # `join_timeout` does not apply to that wait, and it is logged only once for each round.
             if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
                 if behind != run.round_name:
                     behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + LOOK_EVERY_S
@@ -198,7 +207,7 @@ class Agent:
                 await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
 
     def _check_place_may_come(self, run: Run, waited_s: float) -> None:
-        """Raise Refused if this node is one too many, and all others have had the time to turn out as lost."""
+        """Raise Refused if the round is full, and this node has waited long enough for a lost node to be noticed."""
         may_wait = self.settings.is_spare or self._had_place or len(run.ids) < run.size_max
         if not may_wait and waited_s > run.lost_after_s + EXPIRY_S:
             raise Refused(
@@ -207,7 +216,7 @@ class Agent:
             )
 
     async def _awaited(self, run: Run, without_note: str = "") -> str:
-        """Whom this node waits for. `without_note` is the text for the case that the coordinator has left no note."""
+        """Describe whom this node waits for. `without_note` is the fallback if the coordinator has left no note."""
         trouble, self._last_note = self._presence.trouble, ""
         if trouble is None:
             try:
@@ -224,7 +233,10 @@ class Agent:
         return without_note or "the node that counts the others does not answer, and is replaced when it is lost"
 
     async def in_round(self, call: Callable[[], Awaitable[T]]) -> T:
-        """The result of a call that waits for other nodes. Raises LockLost as soon as the round is over."""
+        """Run a call that waits for other nodes, and return its result.
+
+        Raises LockLost as soon as the round is over.
+        """
 
         async def until_over() -> None:
             await self._changes.until(lambda: self.is_round_over)
@@ -234,13 +246,16 @@ class Agent:
         return result
 
     def agents_store(self) -> AsyncStore:
-        """The store in which the agents of this round tell each other ranks and addresses. Use it by `in_round`."""
+        """The store in which the agents of this round exchange ranks and addresses. Wrap its calls in `in_round`."""
         if self._agents_store is None:
             self._agents_store = self._store(AGENTS_STORE, self.settings.ttl_s)
         return self._agents_store
 
     def workers_store(self) -> AsyncStore:
-        """The store of this round's workers, which lasts through any outage. The caller closes it first."""
+        """The store of this round's workers. Its TTL is `keep_s`, so that it outlasts outages.
+
+        The caller closes the store before the agent leaves the round.
+        """
         self._serves_workers = True
         return self._store(WORKERS_STORE, self.settings.keep_s)
 
@@ -249,10 +264,10 @@ class Agent:
         return AsyncStore(Round(self._kv, self._record.keys.stores(self.round), number, ttl_s))
 
     async def finish(self, timeout: float) -> bool:
-        """Report that the workers have succeeded, and wait for so many seconds at most until those of all nodes have.
+        """Report that the workers have succeeded, and wait up to `timeout` seconds for the workers of all nodes.
 
-        Returns False if the others have to start again: the job is not done then, and this node joins them.
-        Raises RunEnded if the run has failed, was closed, or has ended in a later round.
+        Returns False if the other nodes have to restart: the job is not done then, and this node joins them. Raises
+        RunEnded if the run has failed, was closed, or has ended in a later round.
         """
         assert self.round is not None, "it is in a round"
         self._become(state=FINISHED)
@@ -260,8 +275,10 @@ class Agent:
         over_since = float("inf")
         while self.end is None and not deadline.has_passed:
             run = self._record.run or run
+            # The round has broken up. The other nodes may still finish before they notice, so this node waits for
+            # EXPIRY_S before it restarts.
             if self._presence.published == self._node and run.state != RUNNING:
-                over_since = min(over_since, monotonic())  # the others may finish before they notice
+                over_since = min(over_since, monotonic())
             if self._is_replaced() or monotonic() > over_since + EXPIRY_S:
                 self._log(
                     f"{self._title}: this node has finished, but starts again with the others: {printable(run.cause)}"
@@ -276,14 +293,15 @@ class Agent:
             self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
         elif self._is_replaced() or self.end.state in (FAILED, CLOSED):
             raise self._ended(self.end)
-        elif self.end.state != ENDED:  # the record of a finished run does not stay for long
+        elif self.end.state != ENDED:  # the outcome is unknown: the record of a finished run expires soon
+            # If this node never tried to report its success, the run cannot have counted it.
             if self._presence.attempted != self._node:
                 raise self._ended(self.end)
             self._log(f"the workers of this node have finished; {self._ended(self.end)}")
         return True
 
     async def give_up(self, timeout: float) -> None:
-        """Report that the workers have failed for good. Waits until the run has noted it, or for `timeout` s."""
+        """Report that the workers have failed and will not restart. Waits up to `timeout` seconds for the record."""
         self._become(state=GAVE_UP)
 
         def is_noted() -> bool:
@@ -297,7 +315,7 @@ class Agent:
             self._log(f"{self._title} goes on without this node")
 
     async def leave(self) -> None:
-        """Stop, and take this node out of the run, so that the others need not wait until it counts as lost."""
+        """Stop, and take this node out of the run, so that the other nodes need not wait for its lease to expire."""
         try:
             await self._presence.stop(SHORT_REQUEST_S)
         except RaftKVError as error:
@@ -312,9 +330,10 @@ class Agent:
                     await self._record.revoke(run.generation)
 
     async def _quit_round(self) -> None:
-        """Forget the round, and delete the store of its workers if they cannot need it any more.
+        """Forget the round, and delete the store of its workers if no worker can need it any more.
 
-        That goes with rank 0, as torch's own does. The coordinator does it, too, in case rank 0 is lost.
+        The store ends with the agent of rank 0, as torch's own store does. The coordinator deletes it too, in case rank
+        0 is lost.
         """
         if self.round is None:
             return
@@ -329,7 +348,11 @@ class Agent:
             await self._record.revoke(lease_id)
 
     def _wanted(self) -> Node | None:
-        """The node for the cluster. How the workers have ended is news only for the round that they were in."""
+        """Return the value that this node's key should have, or None if the key should not be written now.
+
+        The states FINISHED and GAVE_UP apply only to the round that the workers ran in, so they are not written once a
+        later round has begun.
+        """
         if self._record.run is None or self.end is not None:
             return None
         return None if self._node.state in (FINISHED, GAVE_UP) and self._is_replaced() else self._node
@@ -340,6 +363,7 @@ class Agent:
         return self.round is not None and run is not None and run.round_name != self.round.round_name
 
     def _become(self, **fields: object) -> None:
+        """Change fields of this node. `Presence` writes the change to the cluster in the background."""
         self._node = self._node._replace(**fields)  # type: ignore[arg-type]
         self._changes.notify()
 
@@ -355,7 +379,7 @@ class Agent:
         return RunEnded(f"{self._title} has ended without this node: {cause}")
 
     def _log_trouble(self, meanwhile: str) -> None:
-        """One line when an outage begins, and one when it ends."""
+        """Log one line when an outage begins and one when it ends. `meanwhile` says what the node does until then."""
         trouble, was_in_trouble = self._presence.trouble, self._is_in_trouble
         self._is_in_trouble = trouble is not None
         if trouble is not None and not was_in_trouble:

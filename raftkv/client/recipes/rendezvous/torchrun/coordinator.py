@@ -1,6 +1,6 @@
-"""The coordinator of a run: the one agent that watches all nodes, and writes what the rules make of them.
+"""The coordinator of a run: the one agent that watches all nodes, applies rules.py, and writes the run's record.
 
-It has no state that its successor needs. Each write is on the condition that the record is unchanged.
+The coordinator keeps no state that its successor needs. It replaces the record only if the record is unchanged.
 """
 
 import asyncio
@@ -23,16 +23,18 @@ from raftkv.errors import NoSpace, TooManyLeases
 from raftkv.wire.commands import prefix_range_end
 
 PAUSE_S: Final = 0.05
-"""Between two decisions, each of which looks at all nodes."""
+"""The pause between two decisions, each of which examines all nodes."""
 NOTE_EVERY_S: Final = 1.0
-"""At most so often it writes down whom the run waits for."""
+"""The shortest interval between two writes of the note, the text that says whom the run waits for."""
 LOOK_EVERY_S: Final = 0.25
-"""While time alone can change the decision."""
+"""How often the coordinator decides again while the passing of time alone can change the decision."""
 
 
 class Coordinator:
-    """One agent's time as coordinator. `key` is its key, and `returned_at` tells when this node was last back from
-    being lost.
+    """One agent's term as coordinator.
+
+    `key` is the coordinator's key, which this agent holds. `returned_at` returns the time at which this node last found
+    that its own key had expired.
     """
 
     def __init__(
@@ -58,7 +60,7 @@ class Coordinator:
         self._noted_at = float("-inf")
 
     async def run(self, generation: int) -> None:
-        """Until the generation has ended, or it is cancelled. Raises RaftKVError, and may be called again then."""
+        """Coordinate until the generation ends or the task is cancelled. May be called again after a RaftKVError."""
         prefix = self._record.keys.nodes(generation)
         revision = await self._record.refresh()
         found = [entry async for part in pages(self._kv, prefix, revision=revision) for entry in part]
@@ -81,6 +83,7 @@ class Coordinator:
             self._nodes[key] = node
 
     async def _keep_record(self, generation: int) -> None:
+        """Renew the lease of the record, 24 times in each TTL."""
         while True:
             await asyncio.sleep(await self._kv.lease_keep_alive_once(generation) / 24)
 
@@ -88,7 +91,8 @@ class Coordinator:
         while (run := self._record.run) is not None and self._record.end is None:
             nodes = list(self._nodes.values())
             census = Census(run, nodes)
-            # If this node was lost, too, the others may be on their way back, and the round can go on.
+            # If this node was lost too, the outage may have hit all nodes. The absent nodes get time to return, so that
+            # the round can continue.
             is_patient = bool(census.absent) and monotonic() < self._returned_at() + run.lost_after_s
             is_last_call_over = self._is_last_call_over(run, census)
             later = run if is_patient else self._following(run, census, is_last_call_over)
@@ -101,12 +105,14 @@ class Coordinator:
             else:
                 self._has_decided = True
                 is_noted = await self._write_note(awaited(run, census))
+                # Sleep only if neither the record nor a node has changed while the note was written.
                 if self._record.run is run and nodes == list(self._nodes.values()):
                     is_timed = is_patient or not is_noted or not (self._enough_since is None or is_last_call_over)
                     await self._changes.next(LOOK_EVERY_S if is_timed else self._settings.keep_s)
             await asyncio.sleep(PAUSE_S)
 
     def _is_last_call_over(self, run: Run, census: Census) -> bool:
+        """Whether the run has had enough ready nodes for `last_call_s`, so that a round need not wait for more."""
         if run.state != WAITING or len(census.ready) < run.size_min:
             self._enough_since = None
         elif self._enough_since is None:
@@ -118,15 +124,17 @@ class Coordinator:
         if len(census.absent) == len(run.ids) and size != (run.size_min, run.size_max):
             return run._replace(size_min=size[0], size_max=size[1])  # the id is used again with other --nnodes
         later = following(run, census, is_last_call_over=is_last_call_over)
+        # The first decision of a node without a rank ends the run: all its agents had left before this node came.
         if later.state == ENDED and not self._has_decided and f"{self._key.lease:x}" not in census.ranked:
             return later._replace(was_abandoned=True)
         return later
 
     async def _write(self, run: Run, later: Run) -> None:
-        """Write the next record, and delete what only the last one needed."""
+        """Write the next record, and delete the keys that only the previous record needed."""
         keys, lease_id = self._record.keys, run.generation
         operations: list[Operation] = []
-        if later.state == ENDED and not later.has_lost_nodes:  # no agent will ask for the record later
+        # No lost agent can come back and ask for the record, so the record moves to a short lease.
+        if later.state == ENDED and not later.has_lost_nodes:
             with suppress(NoSpace, TooManyLeases):
                 lease_id = (await reserve.grant(self._kv, self._settings.ttl_s, ends_work=True)).id
             prefix = keys.of_generation(run.generation)
@@ -137,7 +145,7 @@ class Coordinator:
             await self._record.revoke(keys.workers_lease(run))
 
     async def _write_note(self, note: str) -> bool:
-        """Returns whether the key has this note now."""
+        """Write the note to the coordinator's key, at a limited rate. Returns whether the key has this note now."""
         if note != self._note and monotonic() >= self._noted_at + NOTE_EVERY_S:
             self._noted_at = monotonic()
             put = self._kv.txn().if_(self._is_leading).then(Put(self._key.key, note, lease=self._key.lease))

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.client.recipes.rendezvous.model import Participant
 
 PICKLE_START: Final = b"\x80"
-"""The states of version 0.1.0 have no line before them."""
+"""The first byte of a pickle. Version 0.1.0 stores the pickled state without a line of JSON before it."""
 CLOSED_STATE: Final = (
     b"ctorch.distributed.elastic.rendezvous.dynamic_rendezvous\n_RendezvousState\n(tR(dVclosed\nI01\nsb."
 )
@@ -23,7 +23,7 @@ REFUSING_STATE: Final = (
 
 
 class TorchrunRecord(NamedTuple):
-    """The line of JSON."""
+    """The line of JSON with which the value of a run's key begins."""
 
     run: int
     """The revision at which the run started."""
@@ -32,16 +32,16 @@ class TorchrunRecord(NamedTuple):
     round: int = 0
     """The last round that became complete. The first is number 1."""
     torch_round: int = -1
-    """Its number in torch's state."""
+    """The number of that round in torch's state."""
     nodes: tuple[str, ...] = ()
-    """Its nodes by rank."""
+    """The nodes of that round, by rank."""
     joined: tuple[str, ...] = ()
     left: tuple[str, ...] = ()
     cause: str = ""
     failed_on: str = ""
     """The node whose workers failed first since that round began."""
     is_running: bool = False
-    """That round is still running."""
+    """Whether that round is still running."""
     present: tuple[str, ...] = ()
     waiting: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""What an agent does in the background: it keeps its lease and its key, and takes over when there is no coordinator."""
+"""The background tasks of an agent: they renew its lease, publish its key, and replace a missing coordinator."""
 
 import asyncio
 from contextlib import suppress
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class Presence:
-    """`wanted` gives the node that the cluster should have, or None while it should not be written."""
+    """Keeps one node's key up to date, and runs the coordinator while this node holds that role.
+
+    `wanted` returns the value that the node's key should have, or None while the key should not be written.
+    """
 
     def __init__(
         self,
@@ -37,21 +40,21 @@ class Presence:
     ) -> None:
         self.lease_id = draw_lease_id()
         self.published: Node | None = None
-        """The node that the cluster has; None while that is not known."""
+        """The value that the node's key has in the cluster, or None while that is unknown."""
         self.attempted: Node | None = None
-        """The last node that was written, or may have been."""
+        """The last value that was written to the node's key, or may have been written."""
         self.lapses = 0
-        """How often its lease may have expired."""
+        """How many times the node's lease may have expired."""
         self._kv = kv
         self._settings = settings
         self._record = record
         self._changes = changes
         self._wanted = wanted
         self._lead: KeyValue | None = None
-        """The coordinator's key, while it is this agent's."""
+        """The coordinator's key, while this agent holds it."""
         self._returned_at = float("-inf")
         self._written_in = 0
-        """The generation in which its key was last found."""
+        """The generation in which the node's key was last written or found."""
         self._tasks: list[asyncio.Future[Any]] = []
         self._error: RaftKVError | None = None
         self._error_at = float("-inf")
@@ -59,7 +62,10 @@ class Presence:
 
     @property
     def trouble(self) -> RaftKVError | None:
-        """Why the node is out of touch with its run. That includes a request that fails at each of its attempts."""
+        """The error that keeps this node out of contact with its run, or None.
+
+        An error stays visible for two retry pauses, so that a request that fails at every attempt counts too.
+        """
         return None if self._is_in_touch and monotonic() > self._error_at + 2 * PAUSE_S else self._error
 
     def start(self) -> None:
@@ -67,13 +73,16 @@ class Presence:
         self._tasks = self._tasks or [asyncio.ensure_future(self._repeat(work)) for work in works]
 
     def check(self) -> None:
-        """Raise what has ended one of the tasks. They outlast all errors of the cluster."""
+        """Raise the exception that has ended a background task, if any. Errors of the cluster never end a task."""
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
 
     async def stop(self, timeout: float) -> None:
-        """End the tasks and the lease, so that the others need not wait until it expires. Raises RaftKVError."""
+        """Cancel the tasks and revoke the lease, so that other nodes need not wait for its expiry.
+
+        Raises RaftKVError.
+        """
         tasks, self._tasks = self._tasks, []
         await cancel(tasks)
         try:
@@ -89,7 +98,8 @@ class Presence:
             except RaftKVError as error:
                 self._on_trouble(error)
                 await asyncio.sleep(PAUSE_S)
-                # The key is read again, and that ends the trouble if it was only this request's.
+                # This makes `_keep_keys` read the node's key again, which clears the trouble if only this one request
+                # has failed.
                 self.published = None
                 self._changes.notify()
 
@@ -113,13 +123,14 @@ class Presence:
         self._on_trouble(Unreachable(f"no heartbeat has reached the cluster for {ttl_s:g} s"))
 
     async def _keep_keys(self, lease: "AsyncKeptLease") -> None:
-        """See that the node's key and the coordinator's exist, and wait until that may have changed."""
+        """Make sure that the node's key is current and that a coordinator exists, then wait until that may change."""
         await self._changes.until(self._wanted)
         run, keys = self._record.run, self._record.keys
         assert run is not None, "it has entered a generation"
         own_key, lead_key = keys.nodes(run.generation) + f"{lease.id:x}".encode(), keys.coordinator(run.generation)
         take_over = self._kv.txn().if_(missing(lead_key)).then(Put(lead_key, "", lease=lease.id))
         stored, lead, revision = None, [], 0
+        # After an error or a deletion, the keys may or may not exist, so they are read first.
         if self.published is None and self._written_in == run.generation:
             own, leading = await read(self._kv, Get(own_key), Get(lead_key))
             stored = unpack_node(own.kvs[0].value) if own.kvs else None
@@ -152,9 +163,9 @@ class Presence:
             self.published = None
 
     async def _deleted(self, key: bytes, revision: Revision) -> bool:
-        """Wait until the key is deleted after this revision, or may have been.
+        """Wait until the key is deleted after this revision, or may have been. Returns True.
 
-        A request that waits would ping its member four times a second, for as long as the job runs.
+        This uses a watch, because a waiting request would ping its member four times a second for the whole job.
         """
         with suppress(WatchCompacted):
             async with self._kv.watch(key, start_revision=revision + 1, only="delete") as watch:
@@ -166,6 +177,7 @@ class Presence:
         return self._record.end is not None or self._record.run is None or self._record.run.generation != generation
 
     async def _coordinate(self) -> None:
+        """Wait until this agent holds the coordinator's key, then coordinate for as long as it does."""
         await self._changes.until(lambda: self._lead is not None and self._record.end is None)
         key, run = self._lead, self._record.run
         assert key is not None and run is not None, "it has entered a generation"
@@ -174,7 +186,7 @@ class Presence:
             return self._lead is None or self._lead.create_revision != key.create_revision
 
         if key.key != self._record.keys.coordinator(run.generation):
-            self._lead = None  # of a generation that has ended
+            self._lead = None  # the key belongs to a generation that has ended
             return
         coordinator = Coordinator(self._kv, self._settings, self._record, self._changes, key, lambda: self._returned_at)
         await first_of(
@@ -184,7 +196,10 @@ class Presence:
 
 
 def _stands_for(stored: Node | None, node: Node | None) -> bool:
-    """Whether the key says all that the others need. That a node works in its round goes without saying."""
+    """Whether the stored value already tells the coordinator all that `node` would.
+
+    The step from READY to WORKING needs no write: a ready node that has a rank in a later round counts as working.
+    """
     if stored is None or node is None:
         return False
     return stored == node or (stored.state == READY and node.state == WORKING and stored.round < node.round)

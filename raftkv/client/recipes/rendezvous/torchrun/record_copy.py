@@ -20,23 +20,26 @@ from raftkv.errors import LeaseExists, RaftKVError, WatchCompacted
 
 REVOKE_S: Final = 5.0
 SPREAD_S: Final = 0.001
-"""For each node. Agents that start together wait for a random part of that, so that few try to begin the run."""
+"""Agents that start together sleep for a random time of up to this much per node, so that few try to begin the run."""
 
 
 class Refused(Exception):
-    """This agent cannot take part in the run. The text follows the name of the run."""
+    """This agent cannot take part in the run. The message is a sentence without its subject, the name of the run."""
 
 
 class End(NamedTuple):
     """How a generation has ended."""
 
     state: str
-    """One of the final states; empty: it is not known any more."""
+    """One of the final states, or empty if the state can no longer be read."""
     cause: str
 
 
 class RecordCopy:
-    """`run` is the newest record of the generation that this agent has entered, and `end` is set once that is over."""
+    """An agent's copy of the run's record.
+
+    `run` is the newest record of the generation that the agent has entered. `end` is set once that generation is over.
+    """
 
     def __init__(self, kv: ClientOperations, settings: Settings, changes: Changes) -> None:
         self.keys = RunKeys(settings.run_id)
@@ -49,7 +52,7 @@ class RecordCopy:
         self._seen_at: Revision = 0
         self._updates = 0
         self._candidate = 0
-        """The generation that this agent has tried to begin. It may have a lease."""
+        """The generation that this agent has tried to begin, or 0. A lease with this id may have been granted."""
 
     async def enter(self) -> Run:
         """Enter the present generation, or begin one. It is safe to repeat after an error. Raises Refused."""
@@ -77,7 +80,7 @@ class RecordCopy:
         generation = self._candidate = self._candidate or draw_lease_id()
         run = Run(generation, self._settings.size_min, self._settings.size_max)
         if ended is not None:
-            if ended.generation == generation:  # it was begun here without an answer, and closed since
+            if ended.generation == generation:  # this agent began it, the answer was lost, and it has ended since
                 self._candidate = 0
                 return
             run = run._replace(previous=ended.generation, previous_state=ended.state, previous_cause=ended.cause)
@@ -93,12 +96,16 @@ class RecordCopy:
             await self.revoke(ended.generation)
 
     async def _older_run_without_agents(self, entry: KeyValue) -> TorchrunRecord:
-        """The record of an older version, once it is clear that its agents send no heartbeats. Raises Refused."""
+        """Return the record that an older version wrote, after checking that its agents have stopped.
+
+        Raises Refused.
+        """
         older, _ = TorchrunRecord.unpack(entry.value)
         if not older.run and not entry.value.startswith((PICKLE_START, b"{")):
             raise Refused("has a record that raftkv does not write. Use another --rdzv-id")
         if older.has_ended or older.is_closed or not entry.lease:
             return older
+        # Older agents send heartbeats by rewriting the record, so an unchanged record means that they are gone.
         silence = Deadline(self._settings.lost_after_s)
         changed = await wait_keys(self._kv, [entry.key], deadline=silence, until="changed", after=entry.mod_revision)
         later = changed.kvs[0] if changed else None
@@ -132,9 +139,10 @@ class RecordCopy:
     async def write(
         self, *operations: Operation | Txn[Any], conditions: Sequence[Compare] = (), ends_work: bool
     ) -> RangeResult | None:
-        """Carry out the operations if the copy is current, and return the answer to the last, which is a Get.
+        """Commit the operations if the copy is current, and return the result of the last one, which must be a Get.
 
-        Otherwise bring the copy up to date, and return None. A Get of the record becomes the copy, too.
+        If the copy is stale or a condition fails, update the copy and return None. If the Get reads the record, its
+        result also updates the copy.
         """
         updates = self._updates
         txn = self._kv.txn().if_(ModRevision(self.keys.record) == self._mod_revision, *conditions)
@@ -145,7 +153,10 @@ class RecordCopy:
         return found if done.succeeded else None
 
     def on_other_cluster(self) -> None:
-        """A client stays with its cluster. Agents that start in the new one would form a second group."""
+        """Fail the run, because another cluster answers at the client's addresses.
+
+        A client never switches clusters, and agents that start in the new cluster would form a second group.
+        """
         cause = "another cluster answers at its addresses, as after a restore from a backup. Start this node again"
         self.end = self.end or End(FAILED, cause)
 
@@ -155,14 +166,15 @@ class RecordCopy:
             await self._kv.lease_revoke(lease_id, timeout=REVOKE_S)
 
     async def close(self) -> None:
-        """Leave no lease of a generation that this agent did not begin after all."""
+        """Revoke the lease that was granted for a generation which this agent did not begin after all."""
         if self._candidate:
             with suppress(RaftKVError):
                 if not (await self._kv.lease_ttl(self._candidate, keys=True, timeout=REVOKE_S)).keys:
                     await self.revoke(self._candidate)
 
     def _on_read(self, entries: list[KeyValue], revision: Revision, updates_before: int) -> None:
-        # A read that nothing has overtaken is right even with a lower revision: the cluster may have been made again.
+        # If no update arrived during the read, the read is current even with a lower revision: the cluster may have
+        # been recreated.
         if revision > self._seen_at or self._updates == updates_before:
             self._update(entries[0] if entries else None, revision)
 

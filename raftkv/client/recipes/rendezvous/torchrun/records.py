@@ -28,30 +28,30 @@ CLOSED: Final = "closed"
 
 # The states of a node.
 READY: Final = "ready"
-"""It has no workers, and waits for a round after the one that it names."""
+"""The node has no workers, and waits for a round later than `Node.round`."""
 WORKING: Final = "working"
 FINISHED: Final = "finished"
-"""Its workers have succeeded. Its key is on the lease of the record, so that this stays known when it leaves."""
+"""The node's workers have succeeded. Its key moves to the lease of the record, so that it outlives the agent."""
 GAVE_UP: Final = "gave up"
-"""Its workers have failed, and it does not restart them."""
+"""The node's workers have failed, and it does not restart them."""
 
 
 class Node(NamedTuple):
-    """What an agent says about itself."""
+    """The value of a node's key: what an agent reports about itself."""
 
     id: str
     address: str
     pid: int
     lost_after_s: float
-    """The TTL of its lease."""
+    """The TTL of the node's lease."""
     wants_rank_0: bool = False
     is_restartable: bool = False
-    """Its workers may be restarted after a failure: `--max-restarts` is above 0."""
+    """Whether its workers may be restarted after a failure, that is, `--max-restarts` is above 0."""
     state: str = READY
     round: int = 0
-    """The last round in which it had a place."""
+    """The last round in which the node had a rank."""
     has_failed: bool = False
-    """It has left that round because its workers failed."""
+    """Whether the node left that round because its workers failed."""
 
     @property
     def name(self) -> str:
@@ -69,11 +69,11 @@ class Run(NamedTuple):
     size_max: int
     state: str = WAITING
     cause: str = ""
-    """Why it has this state."""
+    """Why the run is in this state."""
     round: int = 0
     """The last round that has begun. The first is number 1."""
     round_name: str = ""
-    """Random, so that it differs between two rounds with one number, as before and after a restore of the cluster."""
+    """A random name. It tells apart two rounds with the same number, such as before and after a restore."""
     ids: tuple[str, ...] = ()
     """The nodes of that round, by rank."""
     names: tuple[str, ...] = ()
@@ -85,11 +85,11 @@ class Run(NamedTuple):
     failed_on: str = ""
     """The node whose workers failed first in that round."""
     gave_up: tuple[str, ...] = ()
-    """The nodes of that round without which the run goes on."""
+    """The nodes of that round that have given up. The run continues without them."""
     has_lost_nodes: bool = False
-    """A node has gone without finishing. It may only be cut off, and ask for the record much later."""
+    """Whether a node has disappeared without finishing. It may only be cut off, and read the record much later."""
     was_abandoned: bool = False
-    """Its agents were all gone when a later one recorded its end."""
+    """Whether all agents of the run were gone when an agent that came later recorded its end."""
     previous: int = -1
     """The generation that this one has replaced, with its state and cause, for agents that have missed its end."""
     previous_state: str = ""
@@ -116,20 +116,21 @@ class Run(NamedTuple):
 
 
 def unpack_run(value: bytes) -> Run | None:
-    """None: an older version or another program has written it."""
+    """Decode a run's record. Returns None if an older version or another program wrote the value."""
     start, _, own = value.rpartition(_MARK)
     try:
         run = Run(**_known_fields(own, Run._fields)) if start else None
     except (ValueError, TypeError, AttributeError):
         return None
     older, _ = TorchrunRecord.unpack(start)
-    if run is not None and older.is_closed and not run.has_ended:  # by an older version, which keeps our part as it is
+    # An older version that closes a run changes only the line of JSON, and leaves the rest of the value as it is.
+    if run is not None and older.is_closed and not run.has_ended:
         return run._replace(state=CLOSED, cause=older.closed_because)
     return run
 
 
 def unpack_node(value: bytes) -> Node | None:
-    """None: another program has written it."""
+    """Decode a node's value. Returns None if it is empty or another program wrote it."""
     try:
         return Node(**_known_fields(value, Node._fields))
     except (ValueError, TypeError, AttributeError):
@@ -137,7 +138,7 @@ def unpack_node(value: bytes) -> Node | None:
 
 
 def _known_fields(value: bytes, names: tuple[str, ...]) -> dict[str, Any]:
-    """A later version may have more."""
+    """Decode a JSON object, and drop the fields that are not in `names`: a later version may have added some."""
     fields = json.loads(value).items()
     return {name: tuple(field) if isinstance(field, list) else field for name, field in fields if name in names}
 
@@ -160,7 +161,7 @@ class RunKeys:
         return self.of_generation(generation) + b"coordinator"
 
     def stores(self, run: Run) -> str:
-        """The id of the rendezvous that has the stores of the last round."""
+        """The run id under which the stores of the last round are kept."""
         return f"{self._name}.{run.round_name}"
 
     def workers_lease(self, run: Run) -> int:

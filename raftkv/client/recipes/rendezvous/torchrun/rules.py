@@ -23,13 +23,13 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
 
 
 class Census:
-    """The nodes of a run, by what they do. `nodes` are in the order of their arrival."""
+    """The nodes of a run, grouped by state. `nodes` must be in the order of their arrival."""
 
     def __init__(self, run: Run, nodes: Iterable[Node]) -> None:
         self.ready: list[Node] = []
-        """They wait for a round."""
+        """The nodes that wait for a round."""
         self.working: list[Node] = []
-        """They have workers, of the last round or of an earlier one, or are about to start them."""
+        """The nodes that have workers, of the last round or of an earlier one, or are about to start them."""
         self.finished: list[Node] = []
         self.gave_up: list[Node] = []
         self.absent = dict(zip(run.ids, run.names, strict=True))
@@ -37,6 +37,7 @@ class Census:
         self.ranked = frozenset(run.ids)
         for node in nodes:
             has_rank = self.absent.pop(node.id, None) is not None
+            # A node does not write its key when it starts working. So READY with a rank in a later round means working.
             if node.state == WORKING or (node.state == READY and has_rank and node.round < run.round):
                 self.working.append(node)
             elif node.state == READY:
@@ -46,7 +47,7 @@ class Census:
 
 
 def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
-    """The record that follows `run`, which has not ended; `run` itself if nothing changes."""
+    """Return the record that follows `run`, or `run` itself if nothing changes. The run must not have ended."""
     if census.finished and len(census.finished) == len(run.ids):
         return run._replace(state=ENDED, cause="all nodes have finished")
     if any(node.id not in run.gave_up for node in census.gave_up):
@@ -58,7 +59,7 @@ def following(run: Run, census: Census, *, is_last_call_over: bool) -> Run:
 
 
 def _after_giving_up(run: Run, census: Census) -> Run:
-    """One bad host does not end a job that can do without it."""
+    """Continue without the nodes that gave up if enough restartable nodes remain. Otherwise fail the run."""
     names = listed(node.name for node in census.gave_up)
     cause = f"workers failed on {names}, and are not restarted"
     if sum(node.is_restartable for node in census.ready + census.working) < run.size_min:
@@ -68,6 +69,7 @@ def _after_giving_up(run: Run, census: Census) -> Run:
 
 
 def _while_running(run: Run, census: Census) -> Run:
+    """End the running round if a node has stopped its workers or is lost, or if a new node can be added."""
     stopped = [node for node in census.ready if node.id in census.ranked]
     if failed_on := next((node.name for node in stopped if node.has_failed), ""):
         return run._replace(state=WAITING, cause=f"workers failed on {failed_on}", failed_on=failed_on)
@@ -82,7 +84,11 @@ def _while_running(run: Run, census: Census) -> Run:
 
 
 def _next_round(run: Run, census: Census) -> Run:
-    """If there are too many nodes, those of the last round keep their places. Ranks follow the addresses."""
+    """Begin the next round.
+
+    If there are too many nodes, those of the last round keep their places. Ranks follow the order of the addresses. In
+    both choices, a node that wants rank 0 comes first.
+    """
     by_claim = sorted(census.ready, key=lambda node: (not node.wants_rank_0, node.id not in census.ranked))
     nodes = sorted(by_claim[: run.size_max], key=lambda node: (not node.wants_rank_0, node.address, node.pid, node.id))
     ids = {node.id for node in nodes}
@@ -108,7 +114,7 @@ def _next_round(run: Run, census: Census) -> Run:
 
 
 def awaited(run: Run, census: Census) -> str:
-    """Whom the run waits for, as the nodes log it; empty while its round runs and no node has finished."""
+    """Describe whom the run waits for, for the logs of the nodes. Empty while a round runs and no node has finished."""
     if run.state == RUNNING:
         return f"still working: {listed(node.name for node in census.working)}" if census.finished else ""
     size = str(run.size_min) if run.size_min == run.size_max else f"{run.size_min} to {run.size_max}"

@@ -4,24 +4,24 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """docs/torch.md has the options of torchrun that these come from."""
+    """The settings that come from torchrun's arguments and `--rdzv-conf`; see docs/torch.md."""
 
     run_id: str
     size_min: int
     size_max: int
     address: str
     lost_after_s: float = 15.0
-    """After so long without a heartbeat, the node counts as lost."""
+    """The node counts as lost after this time without a heartbeat."""
     last_call_s: float = 30.0
     """How long a round that has enough nodes waits for more."""
     join_s: float = 600.0
     """How long the node waits for a round."""
     ttl_s: float = 30.0
-    """How long the keys stay of a run that all its nodes have finished."""
+    """How long the keys of a run are kept after all its nodes have finished."""
     keep_s: float = 86_400.0
-    """How long those of any other run stay without an agent."""
+    """How long the keys of any other run are kept after its last agent has gone."""
     is_spare: bool = False
-    """If all places are taken, the node waits for one. Otherwise it is refused."""
+    """Whether the node waits for a free place if the round is full. Otherwise it is refused."""
     wants_rank_0: bool = False
     stops_when_cut_off: bool = False
-    """Its round is over as soon as the others may count it as lost."""
+    """Whether the node stops its workers as soon as the other nodes may count it as lost."""

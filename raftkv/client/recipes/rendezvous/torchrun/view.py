@@ -22,7 +22,7 @@ from raftkv.errors import LeaseNotFound
 
 
 async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
-    """The run with the nodes of its last round, and those that wait for the next one."""
+    """Describe a run with the nodes of its last round, and the nodes that wait for the next round."""
     key = await kv.get_kv(found.key.key) or found.key
     run = unpack_run(key.value)
     if run is None:
@@ -85,5 +85,5 @@ async def close_torchrun(kv: ClientOperations, run_id: str, reason: str) -> bool
             if (await reserve.commit(kv, txn, ends_work=True)).succeeded:
                 return True
         except LeaseNotFound:
-            pass  # it has expired with the key
+            pass  # the lease has expired, and the key with it
     return False
