@@ -83,7 +83,7 @@ class Round(Remade):
             except BaseException:
                 await lease.end()
                 raise
-            mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
+            mine = RoundIncarnation(lease, token, self.kv.guarded(self._life_key, token))
             # Tasks and threads share this object. If two enter at once, both use the lease handle that was stored
             # first, and `leave` ends that handle.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
@@ -121,7 +121,7 @@ class Round(Remade):
             closed = await self.kv.get_kv(_old_closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
         except PermissionDenied:
             # A lease that ends while it is still valid has not expired: somebody has revoked it.
-            if not await self._goes_on(current) and current.lease.valid_for > 0:
+            if not await self._still_exists(current) and current.lease.valid_for > 0:
                 return f"closed by {_OLD_CLIENT}"
             raise
         token, _, reason = (b"" if closed is None else closed.value).partition(b" ")
@@ -146,10 +146,10 @@ class Round(Remade):
         An incarnation can outlive an outage that was longer than the TTL: other participants may have renewed the
         lease, and nothing expires while the cluster has no leader.
         """
-        if not await self._goes_on(lost):
+        if not await self._still_exists(lost):
             return lost
         lease = await self._renew()
-        if not await self._goes_on(lost):  # it ended meanwhile, so the lease belongs to the next incarnation
+        if not await self._still_exists(lost):  # it ended meanwhile, so the lease belongs to the next incarnation
             await lease.end()
             return lost
         # As in `incarnation`: if several resume at once, all use the first lease.
@@ -159,23 +159,23 @@ class Round(Remade):
         self._incarnation[os.getpid()] = resumed
         return resumed
 
-    async def _goes_on(self, incarnation: RoundIncarnation) -> bool:
+    async def _still_exists(self, incarnation: RoundIncarnation) -> bool:
         """Whether the incarnation still exists in the cluster."""
-        life = await self.kv.get_kv(self._name)
+        life = await self.kv.get_kv(self._life_key)
         return life is not None and life.create_revision == incarnation.token
 
     @property
-    def _name(self) -> bytes:
+    def _life_key(self) -> bytes:
         return self.prefix + b"life"
 
     async def _begin(self) -> Revision:
         """Return the revision at which the current incarnation started. Start an incarnation if there is none."""
-        found = await self.kv.get_kv(self._name)
+        found = await self.kv.get_kv(self._life_key)
         if found is not None:
             return found.create_revision
-        put = Put(self._name, "", lease=self.lease_id)
+        put = Put(self._life_key, "", lease=self.lease_id)
         try:
-            done = await self.kv.txn().if_(missing(self._name)).then(put).else_(Get(self._name)).commit()
+            done = await self.kv.txn().if_(missing(self._life_key)).then(put).else_(Get(self._life_key)).commit()
         except LeaseNotFound as error:
             raise round_ended() from error
         return done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision

@@ -254,7 +254,7 @@ class AsyncStore(Remade):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return not await self._ask(lambda: self._missing(keys, 1))
+        return not await self._request(lambda: self._missing(keys, 1))
 
     async def wait(self, keys: Sequence[Bytes], timeout: float | None = None) -> None:
         """Wait until all keys exist. A queue that has items counts as an existing key.
@@ -408,7 +408,7 @@ class AsyncStore(Remade):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return (await self._ask(lambda: self._kv.range(prefix=self._round.prefix + b"k/", count_only=True))).count
+        return (await self._request(lambda: self._kv.range(prefix=self._round.prefix + b"k/", count_only=True))).count
 
     async def list_keys(self) -> list[bytes]:
         """List the keys that have this store's prefix.
@@ -420,7 +420,7 @@ class AsyncStore(Remade):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         start = self._round.prefix + b"k/" + self._prefix
-        found = await self._ask(lambda: self._kv.range(prefix=start, keys_only=True))
+        found = await self._request(lambda: self._kv.range(prefix=start, keys_only=True))
         return [kv.key[len(start) :] for kv in found.kvs]
 
     async def queue_push(self, key: Bytes, value: Bytes) -> None:
@@ -583,13 +583,13 @@ class AsyncStore(Remade):
 
     async def _read(self, keys: Sequence[Bytes]) -> list[bytes]:
         """Read the current values without waiting for the keys. A missing key gives b"". Raises DeadlineExceeded."""
-        await self._ask(self._round.incarnation)
+        await self._request(self._round.incarnation)
         always_exists = self._round.prefix + b"life"  # so that the wait is answered at once
         deadline = self._deadline(None)
         values: list[bytes] = []
         for start in range(0, len(keys), KEYS_PER_WAIT):
             names = [self._key(key) for key in keys[start : start + KEYS_PER_WAIT]]
-            found = await self._ask(partial(self._wait, [*names, always_exists], deadline, any=True))
+            found = await self._request(partial(self._wait, [*names, always_exists], deadline, any=True))
             if found is None:
                 raise await self._timeout_error(keys)
             values += [b"" if kv is None else kv.value for kv in found.kvs[:-1]]
@@ -623,16 +623,16 @@ class AsyncStore(Remade):
     def _deadline(self, timeout: float | None) -> Deadline:
         return Deadline(self._timeout if timeout is None else timeout)
 
-    async def _ask(self, request: Callable[[], Awaitable[T]], *, is_repeatable: bool = True) -> T:
+    async def _request(self, request: Callable[[], Awaitable[T]], *, is_repeatable: bool = True) -> T:
         """Make a request once, or through the repeater if this store was made by `_patient`."""
         result: T = await (request() if self._repeater is None else self._repeater(request, is_repeatable))
         return result
 
     async def _write(self, write: Callable[[GuardedOperations], Awaitable[T]]) -> T:
         """Write in the incarnation of the round that this client is in. Raises LockLost when it has ended."""
-        current = await self._ask(self._round.incarnation)
+        current = await self._request(self._round.incarnation)
         try:
-            return await self._ask(lambda: write(current.kv), is_repeatable=False)
+            return await self._request(lambda: write(current.kv), is_repeatable=False)
         except (LeaseNotFound, FencingTokenStale) as error:
             raise await self._round.ended(may_have_happened=error.may_have_happened) from error
 
@@ -675,7 +675,7 @@ class AsyncStore(Remade):
         """
         while True:
             try:
-                return await self._ask(self._round.incarnation)
+                return await self._request(self._round.incarnation)
             except RaftKVError as error:
                 if not is_temporary(error):
                     raise
@@ -686,7 +686,7 @@ class AsyncStore(Remade):
     async def _bounds(self, key: Bytes) -> tuple[int, int, Compare]:
         """Return the numbers of a queue's first item and next new item, and a condition that both are unchanged."""
         name = self._bounds_key(key)
-        kv = await self._ask(lambda: self._kv.get_kv(name))
+        kv = await self._request(lambda: self._kv.get_kv(name))
         if kv is None:
             return 0, 0, missing(name)
         head, tail = map(int, kv.value.split())

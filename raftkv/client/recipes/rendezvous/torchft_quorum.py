@@ -184,12 +184,12 @@ def describe_wait(
     unknown = options.min_replicas - len(came) - len(missing)
     following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
     reason = following.reason if isinstance(following, Waiting) else "the elected lighthouse has not formed it yet"
-    absent = [_some(missing)] * bool(missing) + [f"{unknown} that did not start yet"] * (unknown > 0)
-    parts = reason, f"came: {_some(came) or 'none'}", f"missing: {', '.join(absent) or 'none'}"
+    absent = [_listed(missing)] * bool(missing) + [f"{unknown} that did not start yet"] * (unknown > 0)
+    parts = reason, f"came: {_listed(came) or 'none'}", f"missing: {', '.join(absent) or 'none'}"
     return "; ".join(filter(None, parts))
 
 
-def _some(names: list[str]) -> str:
+def _listed(names: list[str]) -> str:
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return printable(", ".join(names[:NAMES_MAX])) + more
 

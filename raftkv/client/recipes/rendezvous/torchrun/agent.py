@@ -36,13 +36,13 @@ from raftkv.errors import Compacted, LeaseNotFound, RaftKVError, WatchCompacted
 
 FIRST_REPORT_S: Final = 5.0
 REPORT_EVERY_S: Final = 30.0
-LOOK_EVERY_S: Final = 1.0
+POLL_EVERY_S: Final = 1.0
 """How often a waiting agent checks its own clock and state. The check sends no request."""
 SHORT_REQUEST_S: Final = 5.0
 EXPIRY_S: Final = 2.0
 """The time allowed from the expiry of a node's lease until every agent has the resulting record."""
 
-_REPAIRED: Final = (LeaseNotFound, Compacted, WatchCompacted)
+_RECOVERABLE: Final = (LeaseNotFound, Compacted, WatchCompacted)
 """Errors from which the agent recovers by itself, by taking a new lease or by reading again."""
 
 T = TypeVar("T")
@@ -125,7 +125,7 @@ class Agent:
 
         Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client or was never reached.
         """
-        self._become(state=READY, has_failed=has_failed, is_restartable=is_restartable)
+        self._update_node(state=READY, has_failed=has_failed, is_restartable=is_restartable)
         await self._quit_round()
         deadline = Deadline(self.settings.join_s)
         while True:
@@ -134,7 +134,7 @@ class Agent:
             if (run := await self._wait_for_place(deadline)) is not None:
                 break
         self.round, self._had_place, self._lapses_before = run, True, self._presence.lapses
-        self._become(state=WORKING, round=run.round, has_failed=False)
+        self._update_node(state=WORKING, round=run.round, has_failed=False)
         self._log(
             f"{self._title}, round {run.round}: this node is rank {self.rank} (nodes: {len(run.ids)}); "
             f"joined: {run.joined}; left: {run.left}; cause: {printable(run.cause)}"
@@ -145,7 +145,7 @@ class Agent:
 
     async def _enter(self, deadline: Deadline) -> None:
         run = await through_outages(self._kv, deadline, self._title, self._record.enter)
-        self._become(round=0)
+        self._update_node(round=0)
         self._presence.start()
         if run.previous_state and not run.round:
             before = f"{run.previous_state}: {printable(run.previous_cause)}"
@@ -181,15 +181,15 @@ class Agent:
             if self._node.id in run.ids and run.round > self._node.round:
                 if run.state == RUNNING:
                     return run
-                self._become(round=run.round)  # that round was over before this node saw it
-            if trouble is not None and not (is_temporary(trouble) or isinstance(trouble, _REPAIRED)):
+                self._update_node(round=run.round)  # that round was over before this node saw it
+            if trouble is not None and not (is_temporary(trouble) or isinstance(trouble, _RECOVERABLE)):
                 raise trouble
             self._log_trouble("this node waits for the cluster")
             # A round is running without this node, although its key is published. The node waits for a free place:
             # `join_timeout` does not apply to that wait, and it is logged only once for each round.
             if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
                 if behind != run.round_name:
-                    behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + LOOK_EVERY_S
+                    behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + POLL_EVERY_S
                 self._check_place_may_come(run, monotonic() - behind_since)
                 deadline, every_s = Deadline(self.settings.join_s), float("inf")
             else:
@@ -204,7 +204,7 @@ class Agent:
                 report_at = monotonic() + every_s
                 self._log(f"{self._title} waits for round {run.round + 1}: {await self._awaited(run)}")
             else:
-                await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
+                await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
 
     def _check_place_may_come(self, run: Run, waited_s: float) -> None:
         """Raise Refused if the round is full, and this node has waited long enough for a lost node to be noticed."""
@@ -270,7 +270,7 @@ class Agent:
         RunEnded if the run has failed, was closed, or has ended in a later round.
         """
         assert self.round is not None, "it is in a round"
-        self._become(state=FINISHED)
+        self._update_node(state=FINISHED)
         deadline, report_at, run = Deadline(timeout), monotonic() + REPORT_EVERY_S, self.round
         over_since = float("inf")
         while self.end is None and not deadline.has_passed:
@@ -288,7 +288,7 @@ class Agent:
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
-            await self._changes.next(min(LOOK_EVERY_S, deadline.remaining_s))
+            await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
         if self.end is None:
             self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
         elif self._is_replaced() or self.end.state in (FAILED, CLOSED):
@@ -302,7 +302,7 @@ class Agent:
 
     async def give_up(self, timeout: float) -> None:
         """Report that the workers have failed and will not restart. Waits up to `timeout` seconds for the record."""
-        self._become(state=GAVE_UP)
+        self._update_node(state=GAVE_UP)
 
         def is_noted() -> bool:
             run = self._record.run
@@ -362,7 +362,7 @@ class Agent:
         run = self._record.run
         return self.round is not None and run is not None and run.round_name != self.round.round_name
 
-    def _become(self, **fields: object) -> None:
+    def _update_node(self, **fields: object) -> None:
         """Change fields of this node. `Presence` writes the change to the cluster in the background."""
         self._node = self._node._replace(**fields)  # type: ignore[arg-type]
         self._changes.notify()

@@ -26,7 +26,7 @@ PAUSE_S: Final = 0.05
 """The pause between two decisions, each of which examines all nodes."""
 NOTE_EVERY_S: Final = 1.0
 """The shortest interval between two writes of the note, the text that says whom the run waits for."""
-LOOK_EVERY_S: Final = 0.25
+POLL_EVERY_S: Final = 0.25
 """How often the coordinator decides again while the passing of time alone can change the decision."""
 
 
@@ -93,9 +93,9 @@ class Coordinator:
             census = Census(run, nodes)
             # If this node was lost too, the outage may have hit all nodes. The absent nodes get time to return, so that
             # the round can continue.
-            is_patient = bool(census.absent) and monotonic() < self._returned_at() + run.lost_after_s
+            awaits_absent = bool(census.absent) and monotonic() < self._returned_at() + run.lost_after_s
             is_last_call_over = self._is_last_call_over(run, census)
-            later = run if is_patient else self._following(run, census, is_last_call_over)
+            later = run if awaits_absent else self._following(run, census, is_last_call_over)
             if later != run:
                 try:
                     await self._write(run, later)
@@ -107,8 +107,8 @@ class Coordinator:
                 is_noted = await self._write_note(awaited(run, census))
                 # Sleep only if neither the record nor a node has changed while the note was written.
                 if self._record.run is run and nodes == list(self._nodes.values()):
-                    is_timed = is_patient or not is_noted or not (self._enough_since is None or is_last_call_over)
-                    await self._changes.next(LOOK_EVERY_S if is_timed else self._settings.keep_s)
+                    is_timed = awaits_absent or not is_noted or not (self._enough_since is None or is_last_call_over)
+                    await self._changes.next(POLL_EVERY_S if is_timed else self._settings.keep_s)
             await asyncio.sleep(PAUSE_S)
 
     def _is_last_call_over(self, run: Run, census: Census) -> bool:

@@ -140,7 +140,7 @@ class Presence:
         node = self._wanted()
         if node is None or self._has_left(run.generation):
             return
-        if not _stands_for(stored, node):
+        if not _is_up_to_date(stored, node):
             put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
             before, self.attempted = self.attempted, node
             done = await self._record.write(put, take_over, Get(lead_key), ends_work=node.round > 0)
@@ -156,7 +156,7 @@ class Presence:
         self._changes.notify()
 
         def is_outdated() -> bool:
-            return not _stands_for(self.published, self._wanted()) or self._has_left(run.generation)
+            return not _is_up_to_date(self.published, self._wanted()) or self._has_left(run.generation)
 
         deletions = (self._deleted(key, revision) for key in (own_key, lead_key))
         if await first_of(*deletions, self._changes.until(is_outdated)):
@@ -195,7 +195,7 @@ class Presence:
         )
 
 
-def _stands_for(stored: Node | None, node: Node | None) -> bool:
+def _is_up_to_date(stored: Node | None, node: Node | None) -> bool:
     """Whether the stored value already tells the coordinator all that `node` would.
 
     The step from READY to WORKING needs no write: a ready node that has a rank in a later round counts as working.
