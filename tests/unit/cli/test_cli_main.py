@@ -286,10 +286,8 @@ def test_missing_packages_of_a_member_are_named(cli, monkeypatch, new_closed_add
     member = ("--name", "n1", "--listen", client, "--listen-peer", peer, "--initial-cluster", f"n1={peer}")
     code, _, err = cli(verb, *(member if verb == "serve" else ("--port", "0")), "--data-dir", str(tmp_path))
     assert code == 1
-    assert (
-        err
-        == f"raftkv {verb}: missing_extra: raftkv {verb} needs uvloop, lmdb: pip install '.[server]' in raftkv's clone\n"
-    )
+    advice = "pip install '.[server]' in raftkv's clone"
+    assert err == f"raftkv {verb}: missing_extra: raftkv {verb} needs uvloop, lmdb: {advice}\n"
 
 
 def test_without_a_cluster_the_way_to_one_is_named(cli, cluster):
