@@ -149,6 +149,8 @@ class AsyncStore(Remade):
     async def get(self, key: Bytes, timeout: float | None = None) -> bytes:
         """Wait until a key exists, and return its value.
 
+        The timeout includes the time of the request, so 0 always fails. `check` asks without waiting.
+
         Args:
             key: The key.
             timeout: How long to wait, in seconds. None means the store's `timeout`.

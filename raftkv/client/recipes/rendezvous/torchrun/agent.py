@@ -38,6 +38,8 @@ FIRST_REPORT_S: Final = 5.0
 REPORT_EVERY_S: Final = 30.0
 POLL_EVERY_S: Final = 1.0
 """How often a waiting agent checks its own clock and state. The check sends no request."""
+BEFORE_TIMEOUT_S: Final = 3.0
+"""How long before its `join_timeout` a node reads who is missing."""
 SHORT_REQUEST_S: Final = 5.0
 EXPIRY_S: Final = 2.0
 """The time allowed from the expiry of a node's lease until every agent has the resulting record."""
@@ -168,7 +170,7 @@ class Agent:
         Returns None if the run has ended and this node begins a new one.
         """
         report_at, behind, behind_since = monotonic() + FIRST_REPORT_S, "", 0.0
-        self._last_note = ""
+        self._last_note, state_at_timeout = "", ""
         while True:
             self._presence.check()
             run, trouble = self._record.run, self._presence.trouble
@@ -191,15 +193,16 @@ class Agent:
                 if behind != run.round_name:
                     behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + POLL_EVERY_S
                 self._check_place_may_come(run, monotonic() - behind_since)
-                deadline, every_s = Deadline(self.settings.join_s), float("inf")
+                deadline, every_s, state_at_timeout = Deadline(self.settings.join_s), float("inf"), ""
             else:
                 behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
+            # The other nodes have the same timeout, and leave at about the same time. Read who is missing just before,
+            # so that the error does not name those nodes, too. The coordinator may have left, and its note with it.
+            if not state_at_timeout and deadline.remaining_s <= min(BEFORE_TIMEOUT_S, self.settings.join_s / 10):
+                state_at_timeout = await self._awaited(run, without_note=self._last_note)
             if deadline.has_passed:
-                # The coordinator has the same timeout, so it may just have left, and its note with it.
-                raise NoRound(
-                    f"{self._title}: no round has begun within join_timeout ({self.settings.join_s:g} s); "
-                    f"{await self._awaited(run, without_note=self._last_note)}"
-                )
+                text = f"no round has begun within join_timeout ({self.settings.join_s:g} s)"
+                raise NoRound(f"{self._title}: {text}; {state_at_timeout}")
             if monotonic() >= report_at:
                 report_at = monotonic() + every_s
                 self._log(f"{self._title} waits for round {run.round + 1}: {await self._awaited(run)}")

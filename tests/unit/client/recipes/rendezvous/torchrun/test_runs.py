@@ -270,7 +270,7 @@ async def test_a_round_waits_for_workers_that_are_slow_to_stop(world):
 @pytest.mark.parametrize("in_virtual_time", range(20), indirect=True)
 @scenario
 async def test_a_node_that_waits_says_for_whom_and_so_does_its_timeout(world):
-    """With some seeds, b is the coordinator and times out just before a."""
+    """With some seeds, b times out just before a, and with some of those it is the coordinator."""
     job, a, _, c = await running(world, (3, 3), "abc", join_s=50)
     c.kill()
     state = "2 of 3 nodes have come: a (pid 1), b (pid 1); missing: 1; gone since round 1: c (pid 1)"
