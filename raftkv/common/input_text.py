@@ -12,6 +12,7 @@ from typing import Final, Iterator
 _BOM: Final = "\ufeff"
 _QUOTES: Final = "\"'“”„‘’‚"
 _UTF16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
+_GZIP: Final = b"\x1f\x8b"
 _SAVE: Final = "save it as UTF-8"
 
 
@@ -44,6 +45,8 @@ def decode_lines(chunks: Iterator[bytes], characters_max: int) -> Iterator[tuple
     than `characters_max`.
     """
     first = next(chunks, b"")
+    if first.startswith(_GZIP):
+        raise ValueError("the file is compressed with gzip: unpack it first")
     is_utf16 = first.startswith(_UTF16_BOMS)
     # Invalid input becomes surrogates, so that the error can name its line.
     encoding, errors = ("utf-16", "surrogatepass") if is_utf16 else ("utf-8", "surrogateescape")

@@ -107,6 +107,7 @@ def test_a_store_is_damaged_while_the_member_runs(cluster, role):
     with pytest.raises((OSError, ConnectionEnded, RaftKVError)), victim.connect() as connection:
         connection.dump(serializable=True)
     process.wait_logged("repairs itself")
+    assert "replace this member" not in process.log_text(), "an operator would follow that advice"
     victim.wait_ready()
     assert process.exit_code is None, "for a supervisor it never ended"
     cluster.wait_applied_equal()

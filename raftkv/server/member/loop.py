@@ -30,6 +30,7 @@ from raftkv.server.storage.journal import WalJournal
 from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.support.histograms import Counters
 from raftkv.server.support.logs import LogLimiter
+from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv.server.transport.frames import Forward, ForwardAnswer
 from raftkv.server.transport.peers import PeerTransport
 
@@ -270,9 +271,9 @@ class ReplicaLoop:
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
         # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
-        log.critical(
-            "fatal, this member stops: %s", error, exc_info=error if not isinstance(error, RaftKVError) else None
-        )
+        # The member may still repair itself. If it cannot, its last line has the advice to replace it (main.py).
+        cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
+        log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
             self.failed.set_result(error)
 

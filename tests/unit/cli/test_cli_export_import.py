@@ -1,5 +1,6 @@
 """`raftkv export` and `raftkv import` on a cluster in memory."""
 
+import gzip
 import json
 from itertools import count
 
@@ -185,6 +186,11 @@ def test_files_as_editors_save_them(cli, cluster, tmp_path, encoding, end):
     assert stored(cluster) == {b"a": "é\u2028😀".encode(), b"b": b"2"}
     chunks = (data[start : start + 3] for start in range(0, len(data), 3))
     assert [*decode_lines(chunks, 100)] == [*enumerate(texts, 1)]
+
+
+def test_a_compressed_file_is_called_that():
+    with pytest.raises(ValueError, match="unpack it first"):
+        next(decode_lines(iter([gzip.compress(b"{}")]), 100))
 
 
 def test_a_line_without_an_end_is_not_read_for_ever():

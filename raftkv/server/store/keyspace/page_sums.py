@@ -64,7 +64,8 @@ class PageSums:
     def __init__(self, path: str, *, flips_back: bool = False) -> None:
         """Check the whole file, which no process is changing. Raises Corruption, OSError.
 
-        `flips_back`: repair pages in which one bit has flipped. Of other damage, one case in 130,000 looks the same.
+        `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
+        once in 130,000 cases.
         """
         self._flips_back = flips_back
         self.repaired_pages = 0

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 
 from raftkv.common.limits import MIB
 from raftkv.common.units import Milliseconds
-from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError
+from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError, ShuttingDown
 from raftkv.server.protocols.budgets.answers import AnswerHolder
 from raftkv.server.protocols.budgets.buffers import BufferBudget, BufferingConnection
 from raftkv.server.protocols.etcd.command_batcher import CommandBatcher
@@ -75,6 +75,7 @@ SLICES: Final = 4
 LARGE_READ_BYTES: Final = 32 * 1024
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
+_WATCH: Final = "/etcdserverpb.Watch/Watch"
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 _TOO_MUCH_INFLATED: Final = Overloaded(
     "compressed requests expand to more data than gzip_bytes_per_second_max allows: try again later"
@@ -157,6 +158,7 @@ class ProcedureCall:
         procedure, counts = routed.procedure, routed.counts
         assert isinstance(procedure, Procedure), "commands go to the batcher"
         assert counts is not None, "every served method has counters"
+        self.path: Final = procedure.path
         self.metadata: Final = routed.head.metadata
         self.caller: Final = caller
         self.timeout_ms: Final = routed.head.timeout_ms
@@ -815,8 +817,15 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 call.abort(status)
 
     def announce_shutdown(self) -> None:
-        """Ask the client to open new calls on another connection. Calls that are already on their way are served."""
+        """Ask the client to open new calls on another connection. Calls that are already on their way are served.
+
+        Watches end at once. If the process were killed after the announcement, Go's client would see an error of the
+        kind `Unknown` on them, and give them up for good.
+        """
         self.http2.announce_shutdown()
+        for stream in list(self.http2.streams.values()):
+            if isinstance(call := stream.context, ProcedureCall) and call.path == _WATCH:
+                call.abort(status_of(ShuttingDown()))
         self.schedule_flush()
 
     def refuse_new(self) -> None:

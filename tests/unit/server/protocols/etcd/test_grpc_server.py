@@ -240,6 +240,20 @@ async def test_shutdown_waits_until_clients_know_of_it() -> None:
     transport.connection.connection_lost(None)
 
 
+async def test_no_watch_is_open_once_a_shutdown_is_announced() -> None:
+    """Go's client gives up a watch whose connection breaks after GOAWAY, as it does when the member is killed then."""
+    transport = ClientTransport(grpc_server_of(ServerRig()))
+    transport.send("/etcdserverpb.Watch/Watch", end=False)
+    await settled(lambda: transport.connection.http2.streams)
+    sent = bytearray()
+    transport.write = sent.extend
+    transport.connection.announce_shutdown()
+    await asyncio.sleep(0)
+    assert not transport.connection.http2.streams
+    assert sent.index(b"shutting down") < sent.index(b"server stopped")
+    transport.connection.connection_lost(None)
+
+
 async def test_calls_that_are_open_are_shared_among_connections() -> None:
     limits = Limits(http2_streams_max=100, http2_streams_total_max=40)
     grpc_server = grpc_server_of(ServerRig(limits))
