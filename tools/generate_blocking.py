@@ -182,13 +182,13 @@ class Twin:
         inits = [each for each in node.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
         bases = [ast.unparse(base).removeprefix("Async") for base in node.bases]
         takes_client = bool(inits) and inits[0].args.args[1].arg == "kv"
-        if bases == ["Remade"] and takes_client:
+        if bases == ["PickledByArguments"] and takes_client:
             bases = ["Blocking"]
-        elif bases in ([], ["Remade"]):
+        elif bases in ([], ["PickledByArguments"]):
             bases.append("BlockingHold")
         parts = [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", blocking(self.raw(node.body[0]))]
         is_base = any(node.name in each for each in self.forwarded.values())
-        if (takes_client or "Remade" in bases) and not is_base:
+        if (takes_client or "PickledByArguments" in bases) and not is_base:
             parts += [f"    _recipe = {node.name}"]
         parts += [f"    _async: {node.name}"]
         for each, following in pairwise(inits[0].body if inits else []):

@@ -313,7 +313,7 @@ def start(command: Sequence[str], environment: Mapping[str, str]) -> "subprocess
     try:
         return run(command)
     except (FileNotFoundError, PermissionError):
-        return is_runnable(command) or report(command, "cannot be run", NOT_EXECUTABLE)
+        return check_runnable(command) or report(command, "cannot be run", NOT_EXECUTABLE)
     except ValueError as error:
         raise Failed(f"{command[0]!r}: {error}") from None
     except OSError as error:
@@ -342,7 +342,7 @@ def data_variables(name: str, data: bytes) -> Iterator[dict[str, str]]:
         yield {f"{name}_FILE": path, **({name: os.fsdecode(data)} if is_small else {})}
 
 
-def is_runnable(command: Sequence[str]) -> int:
+def check_runnable(command: Sequence[str]) -> int:
     """Returns OK (0) if the command can be run. Otherwise prints why not, and returns the exit code a shell would give.
 
     A worker calls this first, so that it does not claim work that it cannot do. Raises OSError if temporary files

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Mapping, Self
 import raftkv.client.process.at_exit  # noqa: F401  # registers its exit handler before a program registers its own
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
-from raftkv.client.process.pickling import Remade, check_login
+from raftkv.client.process.pickling import PickledByArguments, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease
 from raftkv.client.verbs import AsyncVerbs
 
@@ -424,7 +424,7 @@ class AsyncRecipes(AsyncVerbs):
         return AsyncStore._open(self, run_id, round_, ttl, timeout)
 
 
-class AsyncBaseClient(Remade, AsyncRecipes):
+class AsyncBaseClient(PickledByArguments, AsyncRecipes):
     """The base of the asyncio client."""
 
     _end_work: Any = None

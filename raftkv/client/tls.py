@@ -22,7 +22,7 @@ class Tls(NamedTuple):
     All files are in PEM format. When a file changes, new connections to a raftkv cluster use the new contents, so
     certificates can be renewed without a restart.
 
-    Args:
+    Attributes:
         ca_file: The path of the CA certificates to trust. None trusts the CAs of the system.
         cert_file: The path of the client's certificate, for members that require one. None presents no certificate.
         key_file: The path of the private key for `cert_file`. Give both or neither.

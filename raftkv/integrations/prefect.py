@@ -77,7 +77,7 @@ class LockManager(LockManagerProtocol):
     A lock lasts until it is released, or until `ttl` seconds after its holder's process has failed. Waiters are served
     in order. The methods are those of Prefect's protocol, and raise RaftKVError if the cluster does not answer.
 
-    Args:
+    Attributes:
         prefix: The prefix of the locks' names. The lock of a key is `kv.lock(prefix + key)`.
         ttl: The seconds until a lock is free if its holder's process fails.
 

@@ -38,7 +38,7 @@ logger = logging.getLogger("raftkv.daemon.upkeep")
 REMEMBERED_S: Final = 60.0
 KEYS_MAX: Final = 100_000
 RETRY_S: Final = 1.0  # after an error, as when the leader is overloaded
-TOGETHER: Final = 32
+CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
 """If more jobs of a queue are removed together, the upkeep goes through its waiting jobs instead of through these."""
@@ -57,7 +57,7 @@ _WAITING: Final = b"w/"
 _CRON: Final = b"raftkv.cron/"
 """As those, for a check of its jobs with `cron`."""
 _CRON_KEY: Final = re.compile(rb"(.+/)raftkv\.cron/(?:timer|clock|beacon|new/[^/]+)", re.DOTALL)
-_LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
+_PERMANENT_ERRORS: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
 class Lost(NamedTuple):
@@ -205,15 +205,17 @@ class JobUpkeep:
             self._next_tick = None
 
     async def _run(self) -> None:
-        # The first look can take long, and lost workers must not wait for it.
-        first_look = None if self._has_looked else asyncio.create_task(self._look_at_queues())
+        # The first pass over all queues can take long, and lost workers must not wait for it.
+        first_look = None if self._has_looked else asyncio.create_task(self._reconcile_queues())
         try:
             while self._lost or (first_look is not None and not first_look.done()):
                 if not self._lost:
                     await asyncio.sleep(PAUSE_S)
                 # A key that fails again and again must not pause the others.
                 elif not any(
-                    await asyncio.gather(*(self._look_at_next() for _ in range(min(TOGETHER, len(self._lost)))))
+                    await asyncio.gather(
+                        *(self._reconcile_next() for _ in range(min(CONCURRENT_JOBS_MAX, len(self._lost))))
+                    )
                 ):
                     self._retry_at = asyncio.get_running_loop().time() + RETRY_S
                     return
@@ -229,7 +231,7 @@ class JobUpkeep:
             if first_look is not None and not first_look.cancel() and not first_look.cancelled():
                 first_look.exception()  # it is tried again, so asyncio need not report it
 
-    async def _look_at_next(self) -> bool:
+    async def _reconcile_next(self) -> bool:
         """Do what has to be done because the next key was lost. False: it is tried again later."""
         lost = self._lost.take()  # it can be lost again meanwhile
         key = lost.key
@@ -263,7 +265,7 @@ class JobUpkeep:
                 self._cron_queues.discard(prefix)
             return
         if table == _WAITING:
-            cursor = await upkeep.tell_some(lost.cursor)
+            cursor = await upkeep.check_dependencies(lost.cursor)
             if cursor and lost not in self._lost:  # otherwise more jobs were removed, and it begins again
                 self._lost.add(lost._replace(cursor=cursor))
             return
@@ -276,7 +278,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """As `_look_at_next`, for one queue and one job that the key may belong to."""
+        """As `_reconcile_next`, for one queue and one job that the key may belong to."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
@@ -291,7 +293,7 @@ class JobUpkeep:
         if is_of_item and item_number(item[len(prefix) + 2 :]):
             await upkeep.announce(item)
 
-    async def _look_at_queues(self) -> None:
+    async def _reconcile_queues(self) -> None:
         """Look at everything in the queues that have workers, time limits or delays now."""
         found: dict[bytes, bytes] = {}  # the id of one job by the prefix
         leases = self._api.view.leases
@@ -314,7 +316,7 @@ class JobUpkeep:
             with _logging_lasting_errors(prefix):
                 if (upkeep := await self._upkeep_of(prefix, name)) is not None:
                     self._lost.add(Lost(prefix + _DELAYS, prefix, self._now()))
-                    await upkeep.look_at_leased()
+                    await upkeep.reconcile_leased()
                     await asyncio.sleep(PAUSE_S)
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
@@ -344,7 +346,7 @@ def _logging_lasting_errors(key: bytes) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, RaftKVError) and not isinstance(error, _LASTING):
+        if isinstance(error, RaftKVError) and not isinstance(error, _PERMANENT_ERRORS):
             raise
         logger.exception("the upkeep of jobs has failed at %r", key)
 

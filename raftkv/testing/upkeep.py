@@ -46,7 +46,7 @@ class MemoryUpkeep(JobUpkeep):
         self._now_s = now_s
         self._note(lost_keys, now_s)
         while self._lost:
-            done = [run(self._look_at_next()) for _ in range(len(self._lost))]
+            done = [run(self._reconcile_next()) for _ in range(len(self._lost))]
             if not any(done):
                 return now_s + RETRY_S
         return min(self._due.values(), default=math.inf)

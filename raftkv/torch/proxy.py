@@ -25,7 +25,7 @@ from typing import Any, Awaitable, Callable, Final, TypeVar
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.rendezvous.store import FOR_EVER_S, MANY_KEYS, AsyncStore
+from raftkv.client.recipes.rendezvous.store import FOREVER_S, MANY_KEYS, AsyncStore
 from raftkv.errors import LockLost, QueueEmpty, RaftKVError
 from raftkv.torch.patience import SLOW_S, Patience
 from raftkv.torch.url import explained
@@ -418,8 +418,8 @@ class _ProxyConnection:
         async def wait() -> bytes:
             # The client enforces the timeout, by cancelling its wait.
             if len(keys) != 1:
-                await asked.wait.run(lambda: self._store.wait(keys, FOR_EVER_S))
-            elif await self._store._wait_for_value_or_item(keys[0], FOR_EVER_S):
+                await asked.wait.run(lambda: self._store.wait(keys, FOREVER_S))
+            elif await self._store._wait_for_value_or_item(keys[0], FOREVER_S):
                 self._turn = await self._take_turn(keys[0])
             return _READY
 
@@ -439,7 +439,7 @@ class _ProxyConnection:
             await asyncio.sleep(PAUSE_S)
         turn = _Turn(lock)
         try:
-            await self._store._wait_for_value_or_item(key, FOR_EVER_S)
+            await self._store._wait_for_value_or_item(key, FOREVER_S)
         except BaseException:
             turn.end()
             raise

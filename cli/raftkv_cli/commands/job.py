@@ -22,7 +22,7 @@ from raftkv_cli import exit_codes, sweep
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.commands.job_machines import drain, reinstate, silent_workers, workers
-from raftkv_cli.held_command import Outcome, data_variables, is_runnable
+from raftkv_cli.held_command import Outcome, check_runnable, data_variables
 from raftkv_cli.holding import (
     LEFTOVERS,
     TTL_SECONDS,
@@ -356,7 +356,7 @@ def work_on_machine(call: Call) -> None:
 def claim(call: Call) -> int:
     """Runs COMMAND for one job. Without COMMAND, prints a claim that outlives this process."""
     if call.rest:
-        return is_runnable(call.rest) or work(call)
+        return check_runnable(call.rest) or work(call)
     call.opened.enter_context(warnings_on_stderr(call.verb))
     lease = BareLease(call.client, call.seconds("--ttl", TTL_SECONDS))
     try:

@@ -11,7 +11,7 @@ from raftkv.client.recipes.queue import Item
 from raftkv.errors import LockLost, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.held_command import data_variables, is_runnable
+from raftkv_cli.held_command import check_runnable, data_variables
 from raftkv_cli.holding import (
     LEFTOVERS,
     TTL_SECONDS,
@@ -43,7 +43,7 @@ def put(call: Call) -> None:
 
 
 def claim(call: Call) -> int:
-    if call.rest and (problem := is_runnable(call.rest)):
+    if call.rest and (problem := check_runnable(call.rest)):
         return problem
     name = call.arguments["NAME"]
     with StopSignals(call.verb) as signals, queue_of(call) as queue:

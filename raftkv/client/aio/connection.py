@@ -17,7 +17,7 @@ from raftkv.client.options import Options
 from raftkv.client.process.name_lookup import note_accepting, resolve_async
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
-from raftkv.client.sansio.retry import Retry, connect_error, connection_lost_error, no_greeting_error
+from raftkv.client.sansio.retry import Retry, connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.errors import RaftKVError
@@ -160,7 +160,7 @@ class MemberConnection(asyncio.Protocol):
         error = self._reason or self.wire.broken
         if error is None and self.wire.handshake is None:
             is_encrypted = stream is not None and stream.get_extra_info("sslcontext") is not None
-            error = no_greeting_error(exc, is_encrypted, self._address in self.wire.greeted_by)
+            error = no_handshake_error(exc, is_encrypted, self._address in self.wire.greeted_by)
         if not self.closed.done():
             self.closed.set_result(error or connection_lost_error(exc))
         self._handshake_ended.set()

@@ -15,7 +15,7 @@ from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.sansio import requests
-from raftkv.client.sansio.lease_schedule import LOOK_S
+from raftkv.client.sansio.lease_schedule import CLOCK_POLL_S
 from raftkv.client.sansio.retry import WRITE_WITHOUT_SESSION
 from raftkv.client.threads.lease_keepalive import REVOKE_S, LeaseRenewer, Owner
 
@@ -137,7 +137,7 @@ class LoopOwner(Owner):
             self._is_probing = True
             with suppress(RuntimeError):  # the event loop is closed
                 self._loop.call_soon_threadsafe(on_running)
-        return monotonic() > self._ran_at + LOOK_S
+        return monotonic() > self._ran_at + CLOCK_POLL_S
 
 
 class AsyncLeaseRenewer:

@@ -23,7 +23,7 @@ from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import no_answer_error
 from raftkv.client.sansio.watch_state import (
-    FOR_EVER_S,
+    FOREVER_S,
     SILENCE_ATTEMPTS,
     Event,
     MemberSelector,
@@ -70,7 +70,7 @@ class AsyncWatch:
         self, owner: "Watches", state: WatchState, timeout_s: float, reconnect_timeout_s: float | None
     ) -> None:
         self._owner = owner
-        self._feed = Feed(state, FOR_EVER_S if reconnect_timeout_s is None else reconnect_timeout_s)
+        self._feed = Feed(state, FOREVER_S if reconnect_timeout_s is None else reconnect_timeout_s)
         self._timeout_s = timeout_s
         self._events: deque[Event] = deque()
 

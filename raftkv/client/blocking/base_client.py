@@ -6,7 +6,7 @@ import raftkv.client.process.at_exit  # noqa: F401  # registers its exit handler
 from raftkv.client.blocking.verbs import Verbs
 from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
-from raftkv.client.process.pickling import Remade, check_login
+from raftkv.client.process.pickling import PickledByArguments, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease
 
 if TYPE_CHECKING:
@@ -415,7 +415,7 @@ class Recipes(Verbs):
         return Store._open(self, run_id, round_, ttl, timeout)
 
 
-class BaseClient(Remade, Recipes):
+class BaseClient(PickledByArguments, Recipes):
     """The base of the blocking client."""
 
     _end_work: Any = None

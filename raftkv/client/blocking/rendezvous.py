@@ -2,14 +2,14 @@
 
 from typing import Sequence
 
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import BlockingHold, run
 from raftkv.client.recipes.rendezvous.store import AsyncStore
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
 
 
-class Store(Remade, BlockingHold):
+class Store(PickledByArguments, BlockingHold):
     """A store in which the ranks of a training job find each other. `kv.rendezvous(run_id, round_)` returns it.
 
     The methods have the names and semantics of PyTorch's TCPStore, but the data is in the cluster, so any host of the

@@ -11,7 +11,7 @@ from raftkv.client.process.shown import shown
 from raftkv.errors import InvalidRequest
 
 
-class Remade:
+class PickledByArguments:
     """An object that is pickled as its class and the arguments of its constructor."""
 
     _made_with: tuple[tuple[Any, ...], dict[str, Any]]

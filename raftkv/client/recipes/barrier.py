@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Coroutine
 
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Place
 from raftkv.client.recipes.base.key_queue import newest
@@ -27,7 +27,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import Compacted, InvalidRequest, NotAcquired, RaftKVError
 
 
-class AsyncBarrier(Remade):
+class AsyncBarrier(PickledByArguments):
     """A barrier that is either open or closed; made by `kv.barrier(name)`.
 
     The barrier is closed while the key `name` exists. Any client can close or open it.

@@ -5,14 +5,14 @@ INCREMENT is one command of the replicated state machine, and a retried call ret
 `blocking/counter.py` forwards to this file.
 """
 
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer
 from raftkv.errors import InvalidRequest, NotANumber
 
 
-class AsyncCounter(Remade):
+class AsyncCounter(PickledByArguments):
     """A signed 64-bit integer that starts at 0; made by `kv.counter(name)`.
 
     The number is stored as decimal text in the key `name`.

@@ -16,7 +16,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
 from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld, Place
 from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, wait_out
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, pause_or_raise
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.recipes.lock import LockQueue
@@ -280,7 +280,7 @@ class AsyncElection(AsyncHeld):
             except Compacted:
                 revision = 0
             except RaftKVError as error:
-                await wait_out(self._kv, forever, f"the leader of election {self._name!r}", error)
+                await pause_or_raise(self._kv, forever, f"the leader of election {self._name!r}", error)
 
     async def _next_entry(self, revision: Revision) -> Revision:
         """Wait for the first put below the name after `revision`. Returns its revision, or 0 if the watch ends."""

@@ -21,7 +21,7 @@ from typing import (
 )
 
 from raftkv.client.process import fork
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.recipes.base.adapter import ClientOperations, blocking, new_event, run, start
 from raftkv.client.recipes.base.names import printable
@@ -182,7 +182,7 @@ def _factory_of(client: object) -> object:
     return getattr(client, "_engine_factory", None)
 
 
-class _Following(Remade, Mapping[Bytes, bytes]):
+class _Following(PickledByArguments, Mapping[Bytes, bytes]):
     """The base of AsyncFollow and Follow."""
 
     def __init__(self, kv: ClientOperations, prefix: Bytes) -> None:

@@ -15,7 +15,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Holdings, Place
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
-from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
@@ -168,7 +168,7 @@ class AsyncGroup(AsyncParticipant):
             except Compacted:
                 continue
             except RaftKVError as error:
-                await wait_out(self._kv, forever, f"the members of group {self._name!r}", error)
+                await pause_or_raise(self._kv, forever, f"the members of group {self._name!r}", error)
 
     def _in_order(self, kvs: list[KeyValue]) -> list[GroupMember]:
         start, queues = len(self._prefix), queues_of(kvs)

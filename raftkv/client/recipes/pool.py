@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence, TypedDict, Unpack
 
 from raftkv.client.process.clock import lease_clock
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, new_event
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncHold
@@ -386,7 +386,7 @@ class AsyncGrant(AsyncHold):
             await self._give_up(f"release grant {self.id!r}", attempt, waits=waits)
         except RaftKVError:
             # A late release is no error: the grant was held until the work ended, and ends with its lease.
-            if not self._is_late:
+            if not self._is_release_late:
                 raise
         except BaseException:
             if lease.is_own:
@@ -394,7 +394,7 @@ class AsyncGrant(AsyncHold):
             raise
         finally:
             self._is_open = False
-            if lease.is_own and self._is_late:
+            if lease.is_own and self._is_release_late:
                 lease.kept._drop()  # revokes it in the background, because the cluster may still be unavailable
             await lease.end()
 
@@ -452,7 +452,7 @@ def _granted(answer: Answer) -> Granted:
     return answer[2], answer[3] if len(answer) > 3 else {}
 
 
-class AsyncPool(Remade):
+class AsyncPool(PickledByArguments):
     """A pool of counted resources, such as machines, memory or licences; returned by `kv.pool(name)`.
 
     The cluster itself grants the requests: the highest weight first, then the oldest. A request that does not fit

@@ -64,7 +64,7 @@ from raftkv.errors import InvalidRequest, LockLost, NoSpace, NotAcquired, NotHel
 
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
-CLAIMS_BEFORE_LAST = 3
+CLAIMS_BEFORE_DEMOTION = 3
 """An item with more claims than this goes behind the others of its priority, so that it does not hold them up."""
 
 Payload: TypeAlias = Bytes | dict[str, Any] | list[Any] | tuple[Any, ...] | int | float
@@ -139,8 +139,8 @@ def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
 
 
 def excess_claims(item: KeyValue) -> int:
-    """By how many claims the item exceeds CLAIMS_BEFORE_LAST, or 0."""
-    return max(item.version - 1 - CLAIMS_BEFORE_LAST, 0)
+    """By how many claims the item exceeds CLAIMS_BEFORE_DEMOTION, or 0."""
+    return max(item.version - 1 - CLAIMS_BEFORE_DEMOTION, 0)
 
 
 def _encode_payload(value: Payload) -> Bytes:

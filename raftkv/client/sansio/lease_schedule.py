@@ -23,7 +23,7 @@ READY_MAX: Final = 4 * LEASES_PER_REQUEST
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 1.0
 REQUEST_S_MIN: Final = 0.05
-LOOK_S: Final = 1.0
+CLOCK_POLL_S: Final = 1.0
 """How often a client with leases polls its clock. It has to, because timers stop while the machine is suspended."""
 NEVER: Final = float("inf")
 
@@ -246,12 +246,12 @@ class RenewalSchedule:
     def request_timeout_s(self, due: Iterable[Renewal], now: float, timeout_max_s: float) -> float:
         """The timeout for a renewal request, which ends when the first of its leases becomes at risk or lost.
 
-        Other leases have to wait for this request, so their times limit it as well, but not to less than LOOK_S, which
-        a new connection may need.
+        Other leases have to wait for this request, so their times limit it as well, but not to less than CLOCK_POLL_S,
+        which a new connection may need.
         """
         changes_at = min(r.valid_until if r.at_risk or now >= r.risk_at else r.risk_at for r in due)
         if (first := self._first_change()) and first[0] > now:
-            changes_at = min(changes_at, max(first[0], now + LOOK_S))
+            changes_at = min(changes_at, max(first[0], now + CLOCK_POLL_S))
         return max(REQUEST_S_MIN, min(timeout_max_s, changes_at - now))
 
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:

@@ -98,7 +98,7 @@ def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
     return Unreachable(f"connection lost: {_reason(reason)}" if reason else "connection closed by the member")
 
 
-def no_greeting_error(reason: BaseException | None, is_encrypted: bool, has_greeted: bool = False) -> RaftKVError:
+def no_handshake_error(reason: BaseException | None, is_encrypted: bool, has_greeted: bool = False) -> RaftKVError:
     """The error for a connection that broke before the member answered the handshake.
 
     That is how a port behaves that requires TLS or a client certificate, so the message suggests these causes. TLS is

@@ -22,7 +22,7 @@ Only = Literal["put", "delete"]
 
 SILENCE_ATTEMPTS: Final = 3
 """A watch leaves a member that has sent nothing for this many attempt timeouts."""
-FOR_EVER_S: Final = 1e9
+FOREVER_S: Final = 1e9
 
 
 def is_transient(error: RaftKVError, login: tuple[str, str] | None) -> bool:

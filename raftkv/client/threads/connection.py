@@ -25,7 +25,7 @@ from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, ClientProtocol
 from raftkv.client.sansio.requests import draw
-from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_greeting_error
+from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
@@ -136,7 +136,7 @@ class BlockingConnection:
         except OSError as error:
             connection.close()
             if connection._is_encrypted and isinstance(error, ConnectionError):
-                raise no_greeting_error(error, True) from None
+                raise no_handshake_error(error, True) from None
             raise connect_error(error) from None
         except BaseException:
             connection.close()
@@ -191,7 +191,7 @@ class BlockingConnection:
         data = self._socket.recv(READ_BYTES)
         if not data:
             if self.wire.handshake is None:
-                raise ConnectionLost(no_greeting_error(None, self._is_encrypted, self.address in self.wire.greeted_by))
+                raise ConnectionLost(no_handshake_error(None, self._is_encrypted, self.address in self.wire.greeted_by))
             raise ConnectionLost(connection_lost_error(None))
         self.received_at = monotonic()
         return self.wire.receive(data)

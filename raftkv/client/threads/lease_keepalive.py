@@ -20,7 +20,7 @@ from raftkv.client.process.clock import MACHINE, lease_clock
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.debug_log import warn
-from raftkv.client.sansio.lease_schedule import LOOK_S, Renewal, RenewalSchedule
+from raftkv.client.sansio.lease_schedule import CLOCK_POLL_S, Renewal, RenewalSchedule
 from raftkv.client.sansio.retry import LEADER_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.sansio.stalls import Stalls
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
@@ -278,7 +278,7 @@ class LeaseRenewer:
         """Return the seconds until the thread has to check the leases again."""
         if self._is_paused:
             return PAUSED_POLL_S
-        return min(self._schedule.next_at() - now, LOOK_S if len(self._schedule) else IDLE_POLL_S)
+        return min(self._schedule.next_at() - now, CLOCK_POLL_S if len(self._schedule) else IDLE_POLL_S)
 
     def _renew(self, due: list[Renewal], timeout_s: float) -> None:
         sent_at = _now()

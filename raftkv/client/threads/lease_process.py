@@ -57,7 +57,7 @@ class LeaseProcess:
         # Fill the row last, so that an interrupted caller can always withdraw it through `renewal`.
         row.fill(renewal.ttl_s, renewal.shared, renewal.valid_until)
 
-    def add_patient(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
+    def add_until_gone(self, lease_id: int, ttl_s: float, valid_until: float) -> Row:
         """Let the process renew a lease until `withdraw`, even after an outage of any length, and never revoke it."""
         with self._lock:
             row = self._table.new_row(lease_id)

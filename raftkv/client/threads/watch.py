@@ -20,7 +20,7 @@ from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import connection_lost_error, no_answer_error
 from raftkv.client.sansio.watch_state import (
-    FOR_EVER_S,
+    FOREVER_S,
     SILENCE_ATTEMPTS,
     Event,
     MemberSelector,
@@ -65,7 +65,7 @@ class Watch(ABC):
     ) -> None:
         self._state = state
         self._timeout_s = timeout_s
-        self._reconnect_timeout_s = FOR_EVER_S if reconnect_timeout_s is None else reconnect_timeout_s
+        self._reconnect_timeout_s = FOREVER_S if reconnect_timeout_s is None else reconnect_timeout_s
         self._on_closed = on_closed
         self._batches: deque[WatchBatch] = deque()
         self._events: deque[Event] = deque()
@@ -107,13 +107,13 @@ class Watch(ABC):
             ClientClosed: The watch or the client was closed before the watch had started.
             RaftKVError: No member served the watch within the `timeout` of `kv.watch`, or the cluster refused it.
         """
-        self._read_until(lambda: self._state.began, FOR_EVER_S)
+        self._read_until(lambda: self._state.began, FOREVER_S)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Event:
-        if (event := self.poll(FOR_EVER_S)) is None:
+        if (event := self.poll(FOREVER_S)) is None:
             raise StopIteration
         return event
 
@@ -159,7 +159,7 @@ class Watch(ABC):
             RaftKVError: The cluster refused the watch, or no member served it within the `timeout` (at the start)
                 or the `reconnect_timeout` (later) of `kv.watch`.
         """
-        while (batch := rest_of_batch(self._events) or self._next_batch(FOR_EVER_S)) is not None:
+        while (batch := rest_of_batch(self._events) or self._next_batch(FOREVER_S)) is not None:
             yield batch
 
     def close(self) -> None:

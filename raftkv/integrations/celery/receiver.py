@@ -135,7 +135,7 @@ class Receiver:
         from raftkv.integrations.celery.keeper import lease_process_of
 
         if self._kept is None and (process := lease_process_of(self._client)) is not None:
-            self._kept = process, process.add_patient(self.lease_id, self._ttl_s, self._valid_until)
+            self._kept = process, process.add_until_gone(self.lease_id, self._ttl_s, self._valid_until)
             process.keep_running()
 
     def call(self, function: "Callable[[], Coroutine[Any, Any, T]]") -> T:

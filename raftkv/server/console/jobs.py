@@ -17,7 +17,7 @@ from raftkv.client.recipes.jobs.listing import Listing, Snapshot, order_of
 from raftkv.client.recipes.jobs.model import (
     FAILED,
     QUEUED,
-    RETRIED,
+    RETRYABLE,
     RUNNING,
     STATES,
     SUBMITTED,
@@ -349,7 +349,7 @@ def _actions(job: Job) -> Sequence[str]:
     """What can be done with a job in its state."""
     allowed = {
         "cancel": not job.has_ended,
-        "retry": job.state in RETRIED,
+        "retry": job.state in RETRYABLE,
         "release": job.state == SUBMITTED and not job.is_recurring,
     }
     return [action for action in ACTIONS if allowed[action]]

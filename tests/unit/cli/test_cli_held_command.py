@@ -125,5 +125,5 @@ def test_scripts_run_as_in_a_shell(tmp_path, capfd, content, code, text):
     script.write_bytes(content.encode())
     script.chmod(0o755)
     assert held_command.run_while_held([str(script)], {}, threading.Event(), Rules(1.0)).code == code
-    assert held_command.is_runnable([str(script)]) == (0 if code == 7 else code)
+    assert held_command.check_runnable([str(script)]) == (0 if code == 7 else code)
     assert text in capfd.readouterr().err

@@ -383,7 +383,7 @@ async def test_a_queue_with_many_due_jobs_does_not_delay_another(cluster):
     flooded, jobs = AsyncJobs(kv, "flooded"), AsyncJobs(kv, "other")
     member = leader(cluster)
     await quiet(member)
-    for _ in range(5 * upkeep.TOGETHER):
+    for _ in range(5 * upkeep.CONCURRENT_JOBS_MAX):
         await flooded.submit("x", after=60)
     await jobs.submit("x", job_id="a", after=61)
     cluster.advance(60.9)
@@ -391,7 +391,7 @@ async def test_a_queue_with_many_due_jobs_does_not_delay_another(cluster):
     written = cluster.store.revision
     await quiet(member)
     assert (await jobs.show("a")).state == "queued"
-    assert 0 < (await jobs.show("a")).revision - written <= 2 * upkeep.TOGETHER
+    assert 0 < (await jobs.show("a")).revision - written <= 2 * upkeep.CONCURRENT_JOBS_MAX
 
 
 def test_an_owner_with_too_many_lost_keys_loses_only_its_own(monkeypatch):

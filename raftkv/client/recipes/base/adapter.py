@@ -23,7 +23,7 @@ from typing import (
 )
 
 from raftkv.client.process.fork import inherited_error
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio import tracing
 from raftkv.client.sansio.requests import Bytes
@@ -107,7 +107,7 @@ class BlockingHold:
         return cls(recipe._open(blocking(kv), *args), kv)
 
 
-class Blocking(Remade):
+class Blocking(PickledByArguments):
     """The base of the recipes of the blocking client."""
 
     _recipe: Callable[..., Any]
@@ -263,7 +263,7 @@ class _BlockingWatch:
             yield batch
 
 
-class SyncAdapter(Remade):
+class SyncAdapter(PickledByArguments):
     """Adapts a blocking client, or its guarded writes, to ClientOperations.
 
     Its coroutines never suspend: use them with `run`.

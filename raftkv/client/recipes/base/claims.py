@@ -9,7 +9,7 @@ import os
 from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Mapping, Self, TypeVar, cast
 
-from raftkv.client.process.pickling import Remade, refuse_pickle
+from raftkv.client.process.pickling import PickledByArguments, refuse_pickle
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.entry_choice import EntryChoice
@@ -105,7 +105,7 @@ class AsyncHold:
         self._keys = keys
         self._watch = ClaimWatch(lease, keys)
         self._is_open = True
-        self._is_late = False
+        self._is_release_late = False
         """Whether the hold was still valid when its release began, but an outage has delayed the release."""
         self.token: Revision = next(iter(keys.values()))
         """The fencing token of this claim or grant."""
@@ -172,16 +172,16 @@ class AsyncHold:
                 await attempt(was_sent)
             except RaftKVError as error:
                 may_have_happened = was_sent or error.may_have_happened
-                self._is_late |= was_held and is_temporary(error)
+                self._is_release_late |= was_held and is_temporary(error)
                 raise
 
         try:
             await release(self._lease.kv, self._lease, what, repeated, waits=waits)
         except RaftKVError as error:
             is_expired = self._lease.valid_for <= 0
-            self._is_late |= was_held and certain.valid_for <= 0  # even a single request can outlast the lease
+            self._is_release_late |= was_held and certain.valid_for <= 0  # even a single request can outlast the lease
             # This counts as a loss only if the hold had ended by itself, and not just because the release was late.
-            if not self._is_late and (is_expired or isinstance(error, LockLost)):
+            if not self._is_release_late and (is_expired or isinstance(error, LockLost)):
                 self._watch.lose()
                 if is_temporary(error):
                     raise LockLost(f"{self._lease.what}: its lease has ended") from error
@@ -195,13 +195,13 @@ class AsyncHold:
         """
         if error is not None and not is_success(error):
             return  # the program has to see its own exception
-        if not self._is_late:
+        if not self._is_release_late:
             raise failure
         # The hold was valid for all of the work, so the block has not failed.
         warn("the end of %s did not reach the cluster in time: %s: %s", _shown(self), failure.code, failure.message)
 
 
-class AsyncWorkQueue(Remade):
+class AsyncWorkQueue(PickledByArguments):
     """The base class of the queues of items and of jobs."""
 
     _choice: EntryChoice

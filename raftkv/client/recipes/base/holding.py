@@ -26,12 +26,19 @@ from typing import (
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
 from raftkv.client.recipes.base.names import prefix_of, printable
-from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, wait_out, while_valid
+from raftkv.client.recipes.base.outages import (
+    Expiring,
+    is_temporary,
+    pause_or_raise,
+    release,
+    through_outages,
+    while_valid,
+)
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
@@ -113,7 +120,7 @@ async def acquire_on_lease(
         try:
             lease = await enter_lease(kv, ttl, given, what, timeout, reuses=reuses)
         except RaftKVError as error:
-            await wait_out(kv, deadline, what, error)
+            await pause_or_raise(kv, deadline, what, error)
             continue
         try:
             return await acquire(lease)
@@ -354,7 +361,7 @@ def _current_task() -> object:
         return None
 
 
-class AsyncParticipant(Remade):
+class AsyncParticipant(PickledByArguments):
     """The base class of the recipes in which each task or thread has a key on a lease.
 
     Double barriers and groups derive from it directly.
@@ -442,7 +449,7 @@ class AsyncParticipant(Remade):
                         place.is_in_doubt |= not isinstance(error, NotAcquired)
                         if not isinstance(error, RaftKVError):
                             raise
-                        await wait_out(kv, deadline, what, error)
+                        await pause_or_raise(kv, deadline, what, error)
                     lease.check()
                 self._check_not_held(owner)  # a concurrent call for the same owner may have acquired meanwhile
             except BaseException:

@@ -77,10 +77,10 @@ async def through_outages(
         try:
             return await attempt()
         except RaftKVError as error:
-            await wait_out(kv, deadline, what, error)
+            await pause_or_raise(kv, deadline, what, error)
 
 
-async def wait_out(kv: ClientOperations, deadline: Deadline, what: str, error: RaftKVError) -> None:
+async def pause_or_raise(kv: ClientOperations, deadline: Deadline, what: str, error: RaftKVError) -> None:
     """Pause before a waiter's next attempt, or raise `error` if there should be no further attempt.
 
     This is the step of `through_outages`, for loops that do not fit that function.

@@ -11,7 +11,7 @@ from raftkv.client.recipes.jobs.dependencies import (
     retried,
 )
 from raftkv.client.recipes.jobs.failure_count import counted_prefix, sweep_name
-from raftkv.client.recipes.jobs.model import QUEUED, RETRIED, RUNNING, SUBMITTED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model import QUEUED, RETRYABLE, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare
@@ -22,7 +22,7 @@ Action = Literal["cancel", "unblock", "retry", "remove", "release"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "cancel": lambda job: not job.has_ended,
     "unblock": lambda job: job.state == SUBMITTED and not job.is_recurring,
-    "retry": lambda job: job.state in RETRIED and not job.is_recurring,
+    "retry": lambda job: job.state in RETRYABLE and not job.is_recurring,
     "remove": lambda job: job.has_ended,
 }
 """For each action, whether it applies to a job.
@@ -172,5 +172,5 @@ class BulkChange:
                 self._changed[job.id] = job.order
                 # Other jobs still wait for the removed job, and have to be queued or failed.
                 if ranges_of(result)[-1].kvs:
-                    await table.tell_waiting(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
+                    await table.notify_dependents(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
         return jobs

@@ -703,7 +703,7 @@ class AsyncJobs(AsyncWorkQueue):
                 raise JobState(f"job {job_id!r} is {job.state}: cancel it first", details={"state": job.state})
             removal = self._table.removal(job)
             if (await self.kv.txn().if_(self._table.unchanged(job)).then(*removal).commit()).succeeded:
-                return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
+                return await self._table.notify_dependents(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
 
     async def change_all(
         self,
@@ -1145,7 +1145,7 @@ class AsyncJobs(AsyncWorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return await self._upkeep.look_at_all()
+        return await self._upkeep.reconcile_all()
 
     async def heartbeat(self, job_id: str, token: Revision, progress: object = "", *, link: str = "") -> Job:
         """Renew the lease of a claim and report progress, from a process that has only the job's id and the token.

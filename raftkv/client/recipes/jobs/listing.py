@@ -131,7 +131,7 @@ class Listing:
         """
         async for jobs in self._pages(state):
             for job in jobs:
-                if job is not None and not job_model.is_filtered(job, state, labels, owner):
+                if job is not None and not job_model.is_excluded(job, state, labels, owner):
                     yield job
 
     async def first(
@@ -495,7 +495,7 @@ def _with_missing(snapshot: Snapshot, entries: RangeResult, start: bytes, end: b
 def _matching(
     jobs: Iterable[Job | None], state: str | None, labels: Mapping[str, str] | None, owner: str | None
 ) -> list[Job]:
-    return [job for job in jobs if job is not None and not job_model.is_filtered(job, state, labels, owner)]
+    return [job for job in jobs if job is not None and not job_model.is_excluded(job, state, labels, owner)]
 
 
 def _earliest(jobs: Iterable[Job], count: int) -> list[Job]:

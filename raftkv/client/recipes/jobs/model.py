@@ -36,7 +36,7 @@ TIMED_OUT: Final = "timed_out"
 STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
 ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
 # The states from which a job can be retried.
-RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
+RETRYABLE: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
 NO_WORKER: Final = "-"
 """The `who` of a history entry for a change that no client has asked for."""
 NEEDS_MAX: Final = 1_000
@@ -407,7 +407,7 @@ class Job:
 
         Raises JobState unless the job has ended without success.
         """
-        if self.state not in RETRIED:
+        if self.state not in RETRYABLE:
             raise JobState(
                 f"job {self.id!r} is {self.state}: only failed, timed_out and cancelled jobs can be retried",
                 details={"state": self.state},
@@ -679,7 +679,7 @@ def run_of(job: Job, who: str) -> Job:
     return made.without_wait(who, "")
 
 
-def pack_needs(workers: int, run_limit: float) -> bytes:
+def pack_running_entry(workers: int, run_limit: float) -> bytes:
     """Encode a job's entry in the index of running jobs.
 
     It has the number of workers that have not completed the job yet, and whether the job has a run limit.
@@ -687,8 +687,8 @@ def pack_needs(workers: int, run_limit: float) -> bytes:
     return b"%d %d" % (workers, bool(run_limit))
 
 
-def unpack_needs(kv: KeyValue) -> tuple[int, bool]:
-    """The reverse of `pack_needs`. A value that is something else counts as 0 workers."""
+def unpack_running_entry(kv: KeyValue) -> tuple[int, bool]:
+    """The reverse of `pack_running_entry`. A value that is something else counts as 0 workers."""
     workers, _, limited = kv.value.partition(b" ")
     return int(workers) if workers.isdigit() else 0, limited == b"1"
 
@@ -736,7 +736,7 @@ def id_of_delay_name(name: bytes) -> str:
     return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
 
 
-def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None) -> bool:
+def is_excluded(job: Job, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None) -> bool:
     """Whether the filter excludes the job."""
     if (state is not None and job.state != state) or (owner is not None and job.owner != owner):
         return True

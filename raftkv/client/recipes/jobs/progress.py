@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Callable, Final, Mapping, NamedTuple
 
-from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import page, pages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs import label_waits
@@ -18,12 +18,12 @@ from raftkv.client.recipes.jobs.label_waits import LabelWait
 from raftkv.client.recipes.jobs.model import (
     ENDED,
     QUEUED,
-    RETRIED,
+    RETRYABLE,
     RUNNING,
     SUBMITTED,
     Job,
     as_id,
-    is_filtered,
+    is_excluded,
 )
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue
@@ -150,7 +150,7 @@ class Progress:
             except Compacted:
                 seen = 0
             except RaftKVError as error:
-                await wait_out(kv, deadline, "the end of jobs", error)
+                await pause_or_raise(kv, deadline, "the end of jobs", error)
 
     def _note(self, document: KeyValue) -> str:
         """Update the state from a job's document, which is empty if the job was removed. Returns the job's id."""
@@ -167,7 +167,7 @@ class Progress:
             self._note_removal(job_id)
             return job_id
         self._forget(job_id)
-        if job.state in RETRIED:
+        if job.state in RETRYABLE:
             self._unsuccessful[job_id], self._has_changed = job.state, True
         elif job.waits_for:
             by_label = [label_waits.wait_of(job, each) for each in job.waits_for if label_waits.is_label_entry(each)]
@@ -281,7 +281,7 @@ def _progress_of(table: JobTable, labels: Mapping[str, str], owner: str | None =
     # bytes.
     words = [word for pair in labels.items() for word in pair if re.fullmatch(r"[\w.-]+", word, re.ASCII)]
     hint = max(words, key=len, default="").encode()
-    return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels, owner), hint)
+    return Progress(table, lambda job: not job.is_recurring and not is_excluded(job, None, labels, owner), hint)
 
 
 async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | None) -> JobSummary:

@@ -207,7 +207,7 @@ class Reporter:
         conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
         also: list[Operation] = [Delete(table.at_work_key(job.id, claim.key))]
         if changed.state == RUNNING:
-            left = Put(table.running_key(job.id), job_model.pack_needs(unfinished - 1, job.run_limit))
+            left = Put(table.running_key(job.id), job_model.pack_running_entry(unfinished - 1, job.run_limit))
             also += [Delete(claim.key), left]
         held = self._claimer.held.get((job.id, claim.create_revision))
         if held is not None and held.batcher is not None:

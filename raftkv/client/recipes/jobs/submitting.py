@@ -21,7 +21,7 @@ from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs.dependencies import check_chain, read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.label_waits import is_label_entry
-from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, SUCCEEDED, Job, is_filtered
+from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_without_options
 from raftkv.client.recipes.jobs.progress import no_job_has
 from raftkv.client.recipes.jobs.state_index import marked
@@ -246,7 +246,7 @@ class Submitter:
 
         def add(job: Job | None) -> None:
             for entry, wanted in labels.items():
-                if job is not None and not job.is_recurring and not is_filtered(job, None, wanted):
+                if job is not None and not job.is_recurring and not is_excluded(job, None, wanted):
                     states[entry][job.id] = job.state
 
         async for documents in pages(table.kv, table.prefix + b"j/"):

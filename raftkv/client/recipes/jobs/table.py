@@ -159,7 +159,7 @@ class JobTable(JobReader):
             who = claim.value.decode(errors="replace")
             await (self.end_stalled(job, who) if limit.kvs or not job.run_limit else self.time_out(job, who))
             raise self.stale(await self.get(job_id), token)
-        return Attempt(job, claim, job_model.unpack_needs(running.kvs[0])[0], [*limit.kvs, *progress.kvs])
+        return Attempt(job, claim, job_model.unpack_running_entry(running.kvs[0])[0], [*limit.kvs, *progress.kvs])
 
     def stale(self, job: Job, token: Revision) -> FencingTokenStale:
         """Build the error for a worker whose claim is lost. Its message says what has happened to the job."""
@@ -347,7 +347,7 @@ class JobTable(JobReader):
             if new.max_failures and new.state in FAILURES and self.on_failure is not None:
                 await self.on_failure(new)  # first, because notifying the waiters can queue jobs of the sweep
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
-                await self.tell_waiting(new.id, new.state)
+                await self.notify_dependents(new.id, new.state)
             for other in plan.follows_again:  # it may have ended before this job was registered as its waiter
                 if label_waits.is_label_entry(other):
                     await label_waits.check(self, label_waits.wait_of(new, other))
@@ -380,7 +380,7 @@ class JobTable(JobReader):
         """End the attempt of a running job whose progress limit has passed."""
         return await self.write(job, job.stalled(who), missing(self.progress_key(job.id)))
 
-    async def tell_waiting(self, needed: str, state: str | None) -> None:
+    async def notify_dependents(self, needed: str, state: str | None) -> None:
         """Notify the jobs that wait for `needed` of its final state, which is None if it no longer exists.
 
         If it has ended without success, the jobs that need its success keep waiting, because a retry may still succeed.
@@ -405,7 +405,7 @@ class JobTable(JobReader):
         await self.kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()
 
     async def tell(self, job_id: str, needed: str, state: str | None) -> bool:
-        """Like `tell_waiting`, for one waiting job. Returns whether that job was waiting for `needed`."""
+        """Like `notify_dependents`, for one waiting job. Returns whether that job was waiting for `needed`."""
         while (job := (await self.find_all([job_id]))[0]) is not None and needed in job.waits_for:
             if state == SUCCEEDED or needed not in job.needs:
                 others = [other for other in job.waits_for if other != needed]
@@ -464,7 +464,7 @@ class JobTable(JobReader):
                 workers = b"%d" % new.index_workers if new.index_workers > 1 else b""
                 operations.append(Put(self.prefix + b"q/" + after, workers))
         if new.state == RUNNING and not was_running:
-            operations.append(Put(self.running_key(new.id), job_model.pack_needs(new.workers, new.run_limit)))
+            operations.append(Put(self.running_key(new.id), job_model.pack_running_entry(new.workers, new.run_limit)))
             if new.progress_limit:
                 operations.append(Put(self.prefix + b"h/" + new.id.encode(), ""))
         if was_running and new.state != RUNNING:

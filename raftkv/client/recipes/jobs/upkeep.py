@@ -138,7 +138,7 @@ class Upkeep:
         if sweeps:
             await self._sweeps.keep_up(in_full=False)
         if waiting:
-            self._cursor = await self.tell_some(self._cursor)
+            self._cursor = await self.check_dependencies(self._cursor)
             if noted:
                 await self._record_upkeep(noted)
         return bool(ended or begun)
@@ -153,14 +153,14 @@ class Upkeep:
         done = await self._table.kv.txn().if_(ModRevision(key) == revision).then(put).commit()
         return done.revision if done.succeeded else 0
 
-    async def look_at_all(self) -> Sequence[str]:
+    async def reconcile_all(self) -> Sequence[str]:
         """Do everything that is due in this queue, whatever its size.
 
         Returns the ids of the jobs whose attempts ended.
         """
         await self._queue_indexed_for(math.inf)
         await self._check_cron()
-        return await self.look_at_leased()
+        return await self.reconcile_leased()
 
     async def _check_cron(self) -> int:
         """Create the due runs of the jobs with `cron`, unless the leader does that. Returns the number of runs."""
@@ -173,14 +173,14 @@ class Upkeep:
         """
         await CronCheck(self._table, is_leader=True).run(pause)
 
-    async def look_at_leased(self) -> Sequence[str]:
-        """Like `look_at_all`, but without the index of delays and the jobs with `cron`."""
+    async def reconcile_leased(self) -> Sequence[str]:
+        """Like `reconcile_all`, but without the index of delays and the jobs with `cron`."""
         await self.queue_due()
         ended = await self.end_lost()
         await self._sweeps.keep_up(in_full=True)
-        cursor = await self.tell_some("")
+        cursor = await self.check_dependencies("")
         while cursor:
-            cursor = await self.tell_some(cursor)
+            cursor = await self.check_dependencies(cursor)
         return ended
 
     async def announce(self, item: bytes) -> None:
@@ -206,13 +206,13 @@ class Upkeep:
             done = await table.kv.txn().then(*map(Get, keys), claims_of_job).commit()
             documents, running, timers, progress, delay, claims = ranges_of(done)
             if not documents.kvs:
-                await table.tell_waiting(job_id, None)
+                await table.notify_dependents(job_id, None)
                 return None
             job = table.job_in(documents)
             if job is None:
                 return None
             if job.state == RUNNING and running.kvs:
-                workers, is_limited = job_model.unpack_needs(running.kvs[0])
+                workers, is_limited = job_model.unpack_running_entry(running.kvs[0])
                 alive = await table.all_claims(job_id, claims, done.revision)
                 if is_limited and not timers.kvs:
                     changed = await table.time_out(job, NO_WORKER)
@@ -251,7 +251,7 @@ class Upkeep:
         ended = []
         for entry in running.kvs:
             name = entry.key[len(prefix) :]
-            workers, is_limited = job_model.unpack_needs(entry)
+            workers, is_limited = job_model.unpack_running_entry(entry)
             if alive[name] >= workers and (name in in_time or not is_limited) and name not in stalled:
                 continue
             changed = await self.settle(job_id) if (job_id := job_model.as_id(name)) else None
@@ -400,7 +400,7 @@ class Upkeep:
         also = [Put(key, marked(made.pack())), *table.index(None, made, {})]
         return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
 
-    async def tell_some(self, cursor: str) -> str:
+    async def check_dependencies(self, cursor: str) -> str:
         """Check some dependencies, because a job can end or be removed without its waiters being notified.
 
         It begins after the id `cursor`, and returns the next cursor, or "" at the end.
@@ -410,7 +410,7 @@ class Upkeep:
             cursor = await self._next_dependency(cursor)
             if not cursor:
                 break
-            await table.tell_waiting(cursor, (await table.states([cursor]))[cursor])
+            await table.notify_dependents(cursor, (await table.states([cursor]))[cursor])
         return cursor
 
     async def _next_dependency(self, cursor: str) -> str:

@@ -7,7 +7,7 @@ because that revision may be compacted. If the history is compacted during an ou
 import json
 from typing import AsyncIterator, Awaitable, Callable, Mapping
 
-from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.label_waits import is_label_entry
@@ -43,7 +43,7 @@ async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
         except Compacted:
             has_gap = True
         except RaftKVError as error:
-            await wait_out(table.kv, deadline, "changes of jobs", error)
+            await pause_or_raise(table.kv, deadline, "changes of jobs", error)
 
 
 async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
@@ -74,7 +74,7 @@ async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
         except Compacted:
             continue
         except RaftKVError as error:
-            await wait_out(table.kv, deadline, f"job {job_id}", error)
+            await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
 
 
 async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]]) -> Job:
@@ -96,7 +96,7 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
         except Compacted:
             continue
         except RaftKVError as error:
-            await wait_out(table.kv, deadline, f"job {job_id}", error)
+            await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
 
 
 async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Final, NamedTuple, Sequence
 
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations, LeaseHandle
 from raftkv.client.recipes.base.paging import ranges_of
@@ -46,7 +46,7 @@ class RoundIncarnation(NamedTuple):
     """Write operations that the cluster refuses once this incarnation has ended."""
 
 
-class Round(Remade):
+class Round(PickledByArguments):
     """One client's view of a round: the key prefix, and the incarnation that the client enters with its first write."""
 
     def __init__(self, kv: ClientOperations, run_id: str, round_: int, ttl: float) -> None:

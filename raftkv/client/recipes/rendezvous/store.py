@@ -21,7 +21,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
-from raftkv.client.process.pickling import Remade
+from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause
 from raftkv.client.recipes.base.paging import ranges_of
@@ -53,7 +53,7 @@ MANY_KEYS: Final = 16  # from this length on, a list of keys is worth encoding a
 KEYS_PER_READ: Final = 32  # in the first request of `wait`, whose answer has the values, which may be large
 SMALL_READ_BYTES: Final = 64 * 1024
 TXN_BYTES: Final = 1024 * 1024  # of keys and values; raftkv and etcd accept requests of 1.5 MiB
-FOR_EVER_S: Final = 1e6
+FOREVER_S: Final = 1e6
 NAMES_MAX: Final = 10  # the most keys that an error message names
 MISSING_S: Final = 2.0  # for finding out which keys are missing, after the caller's timeout
 
@@ -75,7 +75,7 @@ def _after_a_write() -> Iterator[None]:
         raise
 
 
-class AsyncStore(Remade):
+class AsyncStore(PickledByArguments):
     """A store in which the ranks of a training job find each other. `kv.rendezvous(run_id, round_)` returns it.
 
     The methods have the names and semantics of PyTorch's TCPStore, but the data is in the cluster, so any host of the
@@ -579,8 +579,8 @@ class AsyncStore(Remade):
         `repeater` repeats single requests, not whole methods, so no step of a method is done twice. A write stays one
         call of the client however long it takes, because only then does the session apply it exactly once.
         """
-        store = AsyncStore(self._round, self._prefix, FOR_EVER_S)
-        store._repeater, store._write_timeout = repeater, FOR_EVER_S
+        store = AsyncStore(self._round, self._prefix, FOREVER_S)
+        store._repeater, store._write_timeout = repeater, FOREVER_S
         return store
 
     async def _read(self, keys: Sequence[Bytes]) -> list[bytes]:

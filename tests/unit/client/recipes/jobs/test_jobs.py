@@ -10,7 +10,7 @@ import pytest
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX
-from raftkv.client.recipes.queue import CLAIMS_BEFORE_LAST, ITEMS_READ, AsyncQueue
+from raftkv.client.recipes.queue import CLAIMS_BEFORE_DEMOTION, ITEMS_READ, AsyncQueue
 from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import (
     FencingTokenStale,
@@ -614,7 +614,7 @@ async def test_items_that_come_again_and_again_hold_up_nobody(cluster):
     for number in range(2 * ITEMS_READ):
         await queue.put(str(number))
     await queue.put("low", priority=-1)
-    for _ in range(2 * ITEMS_READ * (CLAIMS_BEFORE_LAST + 1)):
+    for _ in range(2 * ITEMS_READ * (CLAIMS_BEFORE_DEMOTION + 1)):
         await (await queue.claim(0)).nack()
     await queue.put("good")
     assert (await queue.claim(0)).value == b"good"

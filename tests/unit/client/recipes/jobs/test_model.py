@@ -17,7 +17,7 @@ from raftkv.client.recipes.jobs.model import (
     TIMED_OUT,
     Job,
     id_of_queue_name,
-    is_filtered,
+    is_excluded,
     queue_name,
     unpack_job,
 )
@@ -95,10 +95,10 @@ def test_the_order_of_the_queue():
 
 def test_filters():
     one = job(labels={"team": "x", "kind": "y"})
-    assert not is_filtered(one, None, None)
-    assert not is_filtered(one, "submitted", {"team": "x"})
-    assert is_filtered(one, QUEUED, None)
-    assert is_filtered(one, None, {"team": "z"})
+    assert not is_excluded(one, None, None)
+    assert not is_excluded(one, "submitted", {"team": "x"})
+    assert is_excluded(one, QUEUED, None)
+    assert is_excluded(one, None, {"team": "z"})
 
 
 def test_a_job_without_new_features_has_no_labels_that_old_clients_would_show():
