@@ -27,7 +27,6 @@ MADE_BY_PROGRAMS = [
     "NewJob",
     "Put",
     "Range",
-    "Tls",
     "Value",
     "Version",
 ]

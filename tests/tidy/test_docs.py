@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+import raftkv
 from raftkv.errors import all_codes
+from raftkv.wire.versions import SINCE, show_version
 from raftkv_cli.exit_codes import NOT_DONE_CODES
 from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
+from tests.public import public_objects
 
 # Codes whose class leaves the answer to the single error.
 OUTCOME_IN_THE_ERROR = {"no_quorum", "deadline_exceeded", "client_closed"}
@@ -80,3 +83,30 @@ def test_codes_with_an_exit_code_of_their_own_exist() -> None:
 def test_the_readme_names_the_two_commands(project: Path, command: str) -> None:
     assert command in (project / "README.md").read_text()
     assert re.search(rf"^{command.split()[1]}:", (project / "Makefile").read_text(), flags=re.MULTILINE)
+
+
+def test_each_page_has_one_top_heading_and_is_in_the_contents(project: Path) -> None:
+    contents = (project / "docs" / "index.md").read_text()
+    for page in (project / "docs").rglob("*.md"):
+        text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+        assert text.startswith("# ") and "\n# " not in text, page
+        assert page.parent.name != "docs" or page.name == "index.md" or f"({page.name})" in contents, page
+
+
+def test_the_reference_has_every_public_class_and_function(project: Path) -> None:
+    pages = "".join(page.read_text() for page in (project / "docs" / "api").glob("*.md"))
+    listed = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", pages, re.MULTILINE)}
+    assert {name.removeprefix("Async") for name in public_objects()} - listed == {"connect"}  # as Client
+
+
+def test_nothing_advises_to_install_raftkv_by_its_name(project: Path) -> None:
+    """That would install another project's package."""
+    patterns = ("*.md", "docs/**/*.md", "raftkv/**/*.py", "cli/**/*.py", "examples/**/*.py")
+    by_name = re.compile(r"pip install (-\S+ )*['\"]?raftkv\b(?!\S* @ )")
+    assert [path for pattern in patterns for path in project.glob(pattern) if by_name.search(path.read_text())] == []
+
+
+def test_the_changelog_has_a_dated_section_for_each_version(project: Path) -> None:
+    sections = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", (project / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert sections[0] == raftkv.__version__
+    assert {show_version(version) for version in SINCE.values()} <= set(sections)
