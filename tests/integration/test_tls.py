@@ -458,9 +458,12 @@ def test_handshakes_that_never_end_stop_nobody(shared_town):
             line.close()
 
 
-def test_a_member_joins_over_tls(town):
+@pytest.mark.parametrize("left_out", [(), ("RAFTKV_TRUSTED_CA_FILE", "RAFTKV_CLIENT_CERT_AUTH")])
+def test_a_member_joins_over_tls(town, left_out):
+    """Without a CA for its clients, it verifies the member that it asks with the CA of its peers."""
     asked = town.cluster.nodes[0]
-    joining = town.cluster.add_node("n4", join=asked.client_endpoint, environment=town.shop.settings("n4"))
+    settings = {name: value for name, value in town.shop.settings("n4").items() if name not in left_out}
+    joining = town.cluster.add_node("n4", join=asked.client_endpoint, environment=settings)
     joining.environment["RAFTKV_ADVERTISE_PEER"] = joining.peer_endpoint = (
         f"{host_of('n4')}:{joining.peer_endpoint.rpartition(':')[2]}"
     )

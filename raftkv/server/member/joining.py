@@ -287,7 +287,11 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
     async with asyncio.timeout(ANSWER_SECONDS_MAX):
         # If this member has a certificate for its client port, the other members use TLS there, too.
         tls = client_tls(config)
-        reader, writer = await asyncio.open_connection(host, port, ssl=None if tls is None else tls.client())
+        context = None if tls is None else tls.client()
+        if context is not None and config.trusted_ca_file is None and config.peer_trusted_ca_file is not None:
+            # `trusted_ca_file` would also demand certificates of clients, so a cluster with passwords does not set it.
+            context.load_verify_locations(config.peer_trusted_ca_file)
+        reader, writer = await asyncio.open_connection(host, port, ssl=context)
         try:
             hello = hello_options(cluster_name=config.cluster_name, session=None, client="a member that joins")
             commands: list[Command] = [builders.hello(hello)]

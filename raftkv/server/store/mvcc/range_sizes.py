@@ -13,7 +13,7 @@ Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of th
 Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
 
 # A key costs the store headers and room in pages, and is held more often than its value: also as the key of HEAD, and
-# in LEASES. With these charges, keys of any shape take up to about 3.5 times what they count (docs/auth.md).
+# in LEASES. With these charges, keys of any shape take up to about 3.5 times what they count (docs/teams.md).
 KEY_OVERHEAD_BYTES: Final = 256
 KEY_COPIES: Final = 3
 
