@@ -51,7 +51,8 @@ nav:
       - quick-start.md
   - How-to:
       - Programs: [programs.md, client.md, recipes.md, testing.md]
-      - Jobs and pools: [jobs.md, workers.md, sweeps.md, recurring-jobs.md, pools.md, usage.md, merge-platform.md]
+      - Jobs: [jobs.md, python-workers.md, workers.md, sweeps.md, recurring-jobs.md, merge-platform.md]
+      - Sharing: [pools.md, teams.md, usage.md]
       - Other libraries: [torch.md, celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, tls.md, auth.md]
       - Operating: [operations.md, monitoring.md, console.md, troubleshooting.md, repairs.md]

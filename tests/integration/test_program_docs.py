@@ -1,6 +1,6 @@
-"""The programs of docs/programs.md do what the page says, each run as it stands there."""
+"""The programs of the manual do what their pages say, each run as it stands there."""
 
-import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,15 +14,16 @@ import raftkv
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.snippets import snippets
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "programs.md"
+PROGRAMS = [code for page in ("programs", "python-workers", "testing") for code in snippets(f"docs/{page}.md")]
 
 
 def write(name: str, folder: Path) -> None:
     """The program with this name."""
-    (program,) = re.findall(rf"```python\n# {re.escape(name)}\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (program,) = (code for code in PROGRAMS if code.startswith(f"# {name}\n"))
     (folder / name).write_text(program)
 
 
@@ -65,3 +66,22 @@ def test_the_test(tmp_path):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_merge.py"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 0, ran.stdout
+
+
+def test_the_endpoint(healthy, monkeypatch, tmp_path):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    monkeypatch.chdir(tmp_path)
+    write("rebuild.py", tmp_path)
+    program = runpy.run_path("rebuild.py")
+    with program["kv"] as kv, raftkv.Client() as other:
+        assert program["rebuild"](lambda: b"index") == 200
+        assert Path(kv.get_text("index/current")).read_bytes() == b"index"
+        with other.lock("rebuild"):
+            assert program["rebuild"](lambda: b"second") == 409
+
+        def lose_the_lock():
+            other.lock("rebuild").break_hold(other.lock("rebuild").queue()[0].token)
+            return b"stale"
+
+        assert program["rebuild"](lose_the_lock) == 503
+        assert Path(kv.get_text("index/current")).read_bytes() == b"index"

@@ -17,7 +17,7 @@ SNIPPETS = {
 
 
 def test_every_recipe_has_a_snippet():
-    recipes = {name for name in vars(Recipes) if not name.startswith("_")}
+    recipes = {name for name in vars(Recipes) if not name.startswith("_")} - {"follow"}  # in docs/client.md
     assert [name for name in sorted(recipes) if f"kv.{name}(" not in "".join(SNIPPETS.values())] == []
 
 

@@ -133,7 +133,8 @@ class Acquirable(Held):
 
         Args:
             timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
-                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies.
+                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies. In an outage, the call can take the
+                client's `timeout` to fail, however short this one is.
             blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
 
         Returns:
@@ -152,7 +153,8 @@ class Acquirable(Held):
         """Release the lock, or the share of the semaphore.
 
         During an outage, the request is repeated until it succeeds or the lease has expired. A re-entrant lock becomes
-        free when it has been released as often as it was acquired.
+        free when it has been released as often as it was acquired. A thread or task that has never tried to acquire
+        through this object releases the hold of its only owner.
 
         Raises:
             NotHeld: The caller holds nothing through this object.

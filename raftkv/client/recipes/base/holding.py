@@ -239,7 +239,8 @@ def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
     if not error.may_have_happened:
         raise error
     cls = ClientClosed if isinstance(error, ClientClosed) else Unreachable
-    raise cls(f"{what} could not be acquired: {error.message}", details=error.details) from error
+    cause = error.message.replace(", the write may have happened", "")
+    raise cls(f"{what} could not be acquired: {cause}", details=error.details) from error
 
 
 class Holdings:
@@ -629,7 +630,8 @@ class AsyncAcquirable(AsyncHeld):
 
         Args:
             timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
-                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies.
+                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies. In an outage, the call can take the
+                client's `timeout` to fail, however short this one is.
             blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
 
         Returns:
@@ -650,7 +652,8 @@ class AsyncAcquirable(AsyncHeld):
         """Release the lock, or the share of the semaphore.
 
         During an outage, the request is repeated until it succeeds or the lease has expired. A re-entrant lock becomes
-        free when it has been released as often as it was acquired.
+        free when it has been released as often as it was acquired. A thread or task that has never tried to acquire
+        through this object releases the hold of its only owner.
 
         Raises:
             NotHeld: The caller holds nothing through this object.
