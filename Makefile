@@ -151,6 +151,20 @@ bench-jobs: $(STAMP) $(VENV)/peers/.installed ## jobs beside pgqueuer and procra
 	@tools/install_packages.sh postgresql
 	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
+bench-locks: $(STAMP) $(VENV)/peers/.installed ## locks beside etcd and ZooKeeper (FLAGS=--rounds=2); three minutes
+	@tools/install_packages.sh zookeeper
+	$(BIN)/python bench/locks.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
+
+# Compiled with the optimizations of C, unlike the build for the tests. BASE is compiled once.
+BENCH := $(VENV)/bench
+BASE ?= 4482de43
+ON_BENCH := PYTHONPATH=$(CURDIR)/$(BENCH)/checkout $(BIN)/python
+bench-all: bench-setup ## the main ratios, compiled, in one table (BASE=COMMIT FLAGS=--short); fifteen minutes
+	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) $(FLAGS)
+
+bench-setup: $(BENCH)/checkout/.installed $(BENCH)/$(BASE)/.installed $(VENV)/peers/.installed
+	@tools/install_packages.sh postgresql zookeeper
+
 bench-jobs-scale: $(STAMP) ## jobs with 1,000 and with a million kept ones (FLAGS=--kept=100000); five minutes
 	$(BIN)/python bench/jobs_at_scale.py $(FLAGS)
 
@@ -278,10 +292,23 @@ $(TORCH)/.installed: $(STAMP)
 	$(BIN)/pip install $(PIP_OPTIONS) --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
 	@touch $@
 
-$(VENV)/peers/.installed: $(STAMP)
+$(VENV)/peers/.installed: $(STAMP) Makefile
 	$(BIN)/python -m venv $(VENV)/peers
-	$(VENV)/peers/bin/pip install $(PIP_OPTIONS) pgqueuer==1.6.0 asyncpg procrastinate==3.10.0 'psycopg[binary,pool]' uvloop
+	$(VENV)/peers/bin/pip install $(PIP_OPTIONS) pgqueuer==1.6.0 asyncpg procrastinate==3.10.0 'psycopg[binary,pool]' uvloop \
+		kazoo==2.11.0
 	@touch $@
+
+COMPILE_INTO := RAFTKV_COMPILE=1 $(BIN)/pip install $(PIP_OPTIONS) --no-deps --no-build-isolation --target
+$(BENCH)/checkout/.installed: $(STAMP) setup.py $(shell find raftkv cli -name '*.py')
+	@rm -rf $(@D)
+	$(COMPILE_INTO) $(@D) .
+	@touch $@
+
+$(BENCH)/$(BASE)/.installed: | $(STAMP)
+	@rm -rf $(@D) $(@D).source && mkdir -p $(@D).source
+	git archive $(BASE) | tar -x -C $(@D).source
+	$(COMPILE_INTO) $(@D) ./$(@D).source
+	@rm -rf $(@D).source && touch $@
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
 INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --upgrade --target $(TORCHFT)

@@ -21,6 +21,7 @@ from generator import Row
 from machine import machine, use_optimized_python
 from overview import render_overview, run_overview
 from processes import BenchError
+from ratios import note
 from resources import render_resources, run_resources
 
 RESULTS = Path(__file__).parent / "results"
@@ -34,11 +35,6 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--resources", type=int, metavar="KEYS", help="measure resources in place of speed")
     parser.add_argument("--output", type=Path, help="the JSON file (default bench/results/TIME.json)")
     return parser.parse_args()
-
-
-def note(text: str) -> None:
-    """Progress, on stderr: stdout is for the tables."""
-    print(f"[{time.strftime('%H:%M:%S')}] {text}", file=sys.stderr, flush=True)
 
 
 def main() -> int:

@@ -119,3 +119,11 @@ def measure(cluster: Cluster, spec: Spec, seconds_max: float | None = None) -> F
         cpu_us_per_op=cpu,
         error_example=result["error_example"],
     )
+
+
+def rate(cluster: Cluster, spec: Spec) -> float:
+    """Operations per second. Raises BenchError if any of them failed."""
+    figures = measure(cluster, spec)
+    if figures.errors:
+        raise BenchError(f"{cluster.kind.name}: {figures.errors} requests failed: {figures.error_example}")
+    return figures.ops_per_second

@@ -36,6 +36,7 @@ class Product(NamedTuple):
     name: str
     python: str
     address: str
+    environment: dict[str, str] | None = None
 
     def run(self, step: str, count: int = 0, *, processes: int = 1) -> list[Any]:
         """What each process of job_queues.py has measured. Several begin at the same time."""
@@ -44,7 +45,9 @@ class Product(NamedTuple):
             started: list[Any] = []
             for _ in range(processes):
                 pipe = subprocess.PIPE
-                process = subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True, preexec_fn=die_with_parent)
+                process = subprocess.Popen(
+                    words, stdin=pipe, stdout=pipe, text=True, env=self.environment, preexec_fn=die_with_parent
+                )
                 started.append(stack.enter_context(process))
                 stack.callback(process.kill)
             if step == "work" and all(process.stdout.readline() for process in started):
@@ -56,16 +59,22 @@ class Product(NamedTuple):
         return [json.loads(output) for output in outputs]
 
 
-def one_round(product: Product, given: argparse.Namespace) -> dict[str, float]:
-    (one_by_one,) = product.run("one_by_one", given.singles)
-    (in_one_call,) = product.run("in_one_call", given.jobs)
-    workers, submitted = product.run("work", processes=WORKERS), given.jobs + WARM_UP
+def jobs_done(product: Product, jobs: int) -> float:
+    """Jobs per second, of those that the step `in_one_call` has left."""
+    workers, submitted = product.run("work", processes=WORKERS), jobs + WARM_UP
     if (done := sum(worker["jobs"] for worker in workers)) != submitted:
         raise BenchError(f"{product.name} has run {done} jobs of {submitted}")
     # Each worker has seen that all jobs have ended, so the first one to see it counts.
     seconds = min(worker["ended"] for worker in workers) - min(worker["began"] for worker in workers)
+    return float(done / seconds)
+
+
+def one_round(product: Product, given: argparse.Namespace) -> dict[str, float]:
+    (one_by_one,) = product.run("one_by_one", given.singles)
+    (in_one_call,) = product.run("in_one_call", given.jobs)
+    done = jobs_done(product, given.jobs)
     (to_start,) = product.run("to_start", given.starts)
-    return {"one_by_one": one_by_one, "in_one_call": in_one_call, "done": done / seconds, "to_start_ms": to_start}
+    return {"one_by_one": one_by_one, "in_one_call": in_one_call, "done": done, "to_start_ms": to_start}
 
 
 def table(rounds: dict[str, list[dict[str, float]]], jobs: int) -> str:

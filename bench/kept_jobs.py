@@ -13,8 +13,8 @@ from raftkv.server.store.meta import load_state
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
 
-JOBS_PER_REVISION: Final = 16
-JOBS_PER_COMMIT: Final = 32_000
+GROUPS_PER_REVISION: Final = 16
+GROUPS_PER_COMMIT: Final = 32_000
 
 
 class Original(NamedTuple):
@@ -42,6 +42,11 @@ class Copy(NamedTuple):
 
 def add_copies(store_file: Path, copies: Iterable[Copy]) -> None:
     """The store keeps its place in the log, so every member of the cluster has to get this file."""
+    add_groups(store_file, (copy.puts() for copy in copies))
+
+
+def add_groups(store_file: Path, groups: Iterable[Iterable[tuple[bytes, bytes, int]]]) -> None:
+    """Add new keys, each with its value and its lease. The keys of a group get the same revision."""
     keyspace = LmdbKeyspace.open(str(store_file), Limits())
     try:
         state = load_state(keyspace)
@@ -55,12 +60,12 @@ def add_copies(store_file: Path, copies: Iterable[Copy]) -> None:
             CommitJob(keyspace, overlay, state.applied_index, stored, None, [], [], leases, [], []).run()
             keyspace.renew()
 
-        for number, copy in enumerate(copies, 1):
-            for key, value, lease in copy.puts():
+        for number, group in enumerate(groups, 1):
+            for key, value, lease in group:
                 mvcc.put_over(None, key, value, lease)
-            if not number % JOBS_PER_COMMIT:
+            if not number % GROUPS_PER_COMMIT:
                 commit()
-            elif not number % JOBS_PER_REVISION:
+            elif not number % GROUPS_PER_REVISION:
                 mvcc.finish()
         commit()
     finally:

@@ -34,6 +34,17 @@ def machine() -> dict[str, Any]:
     }
 
 
+def describe(facts: dict[str, Any]) -> str:
+    """The line above a table."""
+    return f"{facts['cpu']}, {facts['cores']} cores, Python {facts['python']}, commit {facts['commit']}"
+
+
+def peers_environment(peers_python: str) -> dict[str, str]:
+    """Variables with which this interpreter finds the packages of another one, so that all clients run on the same."""
+    program = "import sysconfig; print(sysconfig.get_path('purelib'))"
+    return {**os.environ, "PYTHONPATH": subprocess.check_output([peers_python, "-c", program], text=True).strip()}
+
+
 def use_optimized_python() -> None:
     """Start this program again with an optimized interpreter of the same version, if only this one is not optimized."""
     check = (

@@ -72,10 +72,13 @@ for group; do
             has promtool || exists .venv/bin/promtool || unpack_promtool ;;
         postgresql)
             exists /usr/lib/postgresql/*/bin/postgres || install "the tests with Patroni" postgresql || true ;;
+        zookeeper)  # only its library, which has the server's code; the package `zookeeperd` would start a service
+            { has java && exists /usr/share/java/zookeeper.jar; } ||
+                install "the benchmarks of locks" --no-install-recommends libzookeeper-java default-jre-headless || true ;;
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 venv|network|browser|promtool|postgresql|systemd ..., or $0 --only PACKAGE..." >&2
+            echo "usage: $0 venv|network|browser|promtool|postgresql|zookeeper|systemd ..., or $0 --only PACKAGE..." >&2
             exit 2 ;;
     esac
 done
