@@ -307,7 +307,7 @@ $(BENCH)/checkout/.installed: $(STAMP) setup.py $(shell find raftkv cli -name '*
 $(BENCH)/$(BASE)/.installed: | $(STAMP)
 	@rm -rf $(@D) $(@D).source && mkdir -p $(@D).source
 	git archive $(BASE) | tar -x -C $(@D).source
-	$(COMPILE_INTO) $(@D) ./$(@D).source
+	$(COMPILE_INTO) $(@D) $(@D).source
 	@rm -rf $(@D).source && touch $@
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
