@@ -20,13 +20,21 @@ from statistics import median
 from time import process_time
 from typing import Any, Callable
 
-from raftkv.common.limits import Limits
-from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.store import Store
 from raftkv.wire import commands as wire
 from raftkv.wire.validate import validate
 
+try:
+    from raftkv.common.limits import Limits
+    from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+    from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+    from raftkv.server.store.store import Store
+except ModuleNotFoundError:  # a TREE of version 0.3.0
+    from raftkv.limits import Limits
+    from raftkv.raft.messages import ENTRY_COMMANDS, Entry
+    from raftkv.store.lmdb_keyspace import LmdbKeyspace
+    from raftkv.store.store import Store
+
+LIMITS = Limits()
 KEYS = [b"jobs/j/" + sha256(b"%d" % number).hexdigest()[:16].encode() for number in range(4_096)]
 DOCUMENT = b"x" * 500
 PER_TRANSACTION = 64
@@ -47,7 +55,7 @@ class Member:
         for command in transactions:
             command[1] = self.sequence = self.sequence + 1
             began = process_time()
-            validate(command, store.limits_in_force.native)
+            validate(command, LIMITS)
             wire.command_bytes(command)
             data = wire.encode_batch(0, [[b"s" * 16, True, self.sequence, None, 0, [command]]])
             proposed = process_time()
