@@ -115,11 +115,17 @@ class JobHost:
                 async with kv.lease(max(LEASE_S_MIN, self._options.heartbeat_timeout_ms / 1000)) as lease:
                     self._lease_id = lease.id
                     await self._agree(kv, current)
+                    values, revision = await self._read_quorum(kv)
+                    self._on_quorum(values)
+                    # While this host was away, a quorum may have counted a call that still waits here, and a later
+                    # quorum has replaced that one. So each such call is published again as a new call.
+                    for replica in self._replicas.values():
+                        replica.renew_call()
                     if not self._has_started:
                         self._has_started = True
                         on_started()
                     await _until_one_ends(
-                        self._follow(kv),
+                        self._follow(kv, values, revision),
                         self._generation.follow(),
                         self._renew(),
                         self._publish(kv, lease),
@@ -227,10 +233,8 @@ class JobHost:
         different = ", ".join(f"{name} {mine} here, {other} there" for name, mine, other in values if mine != other)
         return InvalidRequest(f"job {self._job!r} has other options on other hosts: {different}")
 
-    async def _follow(self, kv: AsyncClient) -> None:
-        """Answer the calls in each new quorum."""
-        values, revision = await self._read_quorum(kv)
-        self._on_quorum(values)
+    async def _follow(self, kv: AsyncClient, values: dict[bytes, bytes], revision: Revision) -> None:
+        """Answer the calls in each quorum after the one that had these values at this revision."""
         async with kv.watch(prefix=self._prefix + QUORUM, start_revision=revision + 1) as watch:
             async for batch in watch.batches():
                 for event in batch.events:
@@ -409,8 +413,7 @@ class JobHost:
             self._write(name)
         elif replica.is_silent:
             replica.is_silent = False
-            # The call gets a new id. A quorum from before the silence must not answer it: the others have moved on.
-            replica.call = os.urandom(CALL_BYTES) + replica.call[CALL_BYTES:]
+            replica.renew_call()  # a quorum from before the silence must not answer it: the others have moved on
             self._write(name)
         replica.client, replica.heard_s = client, _now_s()
         return replica
@@ -447,6 +450,10 @@ class _LocalReplica:
         self.waiting: LighthouseCall | None = None
         """That call, until it is answered."""
         self.report: asyncio.Task[None] | None = None
+
+    def renew_call(self) -> None:
+        """Give the call a new id, which no earlier quorum lists."""
+        self.call = os.urandom(CALL_BYTES) + self.call[CALL_BYTES:]
 
     def stop_waiting(self) -> None:
         self.waiting = None

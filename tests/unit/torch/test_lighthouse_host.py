@@ -491,3 +491,27 @@ def test_each_outage_is_logged_when_it_begins_and_when_it_ends(run, caplog):
             assert "joins again: " in began and "is back after" in ended
 
     run(scenario)
+
+
+def test_a_call_whose_quorum_has_never_reached_its_host_is_not_counted_again(run):
+    async def scenario(world):
+        a, b = await pair(world)
+
+        async def last_call_of_b():
+            found = await a.kv.get_prefix(job_prefix(JOB) + b"quorum")
+            return Quorum.read({pair.key.removeprefix(job_prefix(JOB)): pair.value for pair in found})[1].calls.get("b")
+
+        waiting = b.join()
+        await asyncio.sleep(2)
+        world.cluster.disconnect(b.kv)
+        await a.join()
+        missed = await last_call_of_b()
+        await asyncio.sleep(7)  # its lease expires
+        await a.join()
+        assert missed and not await last_call_of_b() and not waiting.done()
+        await come_back(world, 5, b)
+        await asyncio.sleep(5)
+        assert await a.join() == await waiting
+        assert await last_call_of_b() not in (None, missed)
+
+    run(scenario)
