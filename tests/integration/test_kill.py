@@ -13,9 +13,10 @@ from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 
-# A reset connection starts the election at once (measured: 15 to 60 ms); by timeout alone it takes 1 to 2 s, in etcd
-# 1.1 to 1.5.
-FAILOVER_MAX_S = 2.0
+# With this election timeout, only fast failover can elect a leader within FAILOVER_MAX_S. The followers take turns a
+# heartbeat apart. If a busy machine delays one of them for longer, they can split the votes and wait for the timeout.
+ONLY_FAST_FAILOVER = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
+FAILOVER_MAX_S = 20.0
 
 
 @pytest.fixture
@@ -24,8 +25,9 @@ def cluster(healthy):
     return healthy
 
 
-def test_leader_killed_again_and_again_loses_and_doubles_nothing(cluster):
+def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     """Three times: SIGKILL the leader under load, go on without it, bring it back."""
+    cluster = make_cluster(environment=ONLY_FAST_FAILOVER).start()
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(200)
         for _ in range(3):

@@ -69,6 +69,26 @@ class Listener(Protocol):
         ...
 
 
+class _NoListener:
+    """The listener of a connection that is lost."""
+
+    def on_request(self, stream: Stream, head: Any) -> None:
+        pass
+
+    def on_data(self, stream: Stream, data: bytes) -> None:
+        pass
+
+    def on_reset(self, stream: Stream) -> None:
+        pass
+
+    def on_writable(self, stream: Stream) -> None:
+        pass
+
+
+def _interpret_nothing(fields: list[Field]) -> Any:
+    raise AssertionError("a connection that is lost receives nothing")
+
+
 class Connection(Generic[Head]):
     """One connection. `interpret` turns header fields into what `on_request` gets."""
 
@@ -164,6 +184,11 @@ class Connection(Generic[Head]):
             stream.is_done = True
             self._listener.on_reset(stream)
         self.sender.discard_all()  # also of streams whose response is complete and not sent yet
+        # Each of these closes a cycle of references, and a member rarely collects cycles.
+        self._listener = _NoListener()
+        self.sender.on_writable = self._listener.on_writable
+        self._decoder = HeaderDecoder(_interpret_nothing, HEADER_BLOCK_BYTES_MAX)
+        self._handlers.clear()
 
     def announce_shutdown(self) -> None:
         """Ask the client to open no new streams. Those that are already on their way are served."""

@@ -28,7 +28,7 @@ class Sender:
     """The frames of one connection that are ready to be written, and the queues of streams without window."""
 
     def __init__(self, on_writable: Callable[[Stream], None]) -> None:
-        self._on_writable = on_writable
+        self.on_writable = on_writable
         self._ready: list[bytes] = []
         self._window_left = WINDOW_BYTES_DEFAULT  # of the connection's window
         self._queued: dict[int, Stream] = {}
@@ -206,7 +206,7 @@ class Sender:
             if (last := self._frames_after.pop(stream.id, None)) is not None:
                 self._ready.append(last)
         elif not stream.is_done:
-            self._on_writable(stream)
+            self.on_writable(stream)
 
     def _wait_for_window(self, stream: Stream) -> None:
         """Let the stream wait: for the window of the connection, behind the others, or for its own."""

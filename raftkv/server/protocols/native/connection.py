@@ -197,6 +197,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = None
         if self._watches is not None:
             self._watches.close()
+            self._watches = None  # they refer to this connection, and a member rarely collects cycles
         if self._counted_user is not None:
             self._api.authenticator.count_connection(self._counted_user, None)
             self._counted_user = None

@@ -367,6 +367,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._grpc_server.remove(self)
         if self._keepalive is not None:
             self._keepalive.stop()
+            self._keepalive = None  # it refers to this connection, and a member rarely collects cycles
         if self._close_timer is not None:
             self._close_timer.cancel()
         self._is_receiving = True  # schedules no more writes
