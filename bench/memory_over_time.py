@@ -18,8 +18,11 @@ import sys
 import tempfile
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, NamedTuple
+
+import msgpack
 
 if TYPE_CHECKING:
     from raftkv.server.server import Server
@@ -27,7 +30,7 @@ if TYPE_CHECKING:
 KEYS = 10_000
 TICK_MS = 500  # twenty times the real one, or idle ticks would take most of the CPU time
 ITERATION_S = 0.0001  # of a busy event loop: some work continues in each iteration until a time has come
-ROUND_S = 20
+ROUND_S = 40
 PUTS_IN_FLIGHT = 5
 TTL_S = 7 * 86_400  # the client renews leases in a thread, which cannot follow virtual time
 SAMPLE_S = 1800
@@ -135,8 +138,37 @@ async def repeat(action: Callable[[int], Awaitable[None]]) -> None:
         await asyncio.sleep(ROUND_S)
 
 
+async def visit(endpoints: list[str], number: int) -> None:
+    """Connect, begin a session and a watch, put a key on a lease, and leave.
+
+    It does without the client library, whose garbage would count as the members' memory.
+    """
+    from raftkv.client.sansio import requests
+    from raftkv.wire.commands import OK
+    from raftkv.wire.protocol import ACK, HELLO, PREFACE, hello_options
+
+    loop, key, lease = asyncio.get_running_loop(), f"visitors/{number}", number + 1
+    hello = [HELLO, hello_options(cluster_name=None, session=lease.to_bytes(16), client="visitor")]
+    watch = requests.watch(key, None, None, 0, False, None)
+    commands = [hello, watch, requests.lease_grant(10, lease), requests.put(key, "here", lease)]
+    host, port = endpoints[number % len(endpoints)].split(":")
+    answers = msgpack.Unpacker(read_size=4096, strict_map_key=False)
+    with socket.create_connection((host, int(port))) as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setblocking(False)
+        connection.sendall(PREFACE)
+        for request_id, command in enumerate(commands, 1):
+            notice = b"" if command is hello else msgpack.packb([0, 0, [ACK, 1, True]])
+            connection.sendall(notice + msgpack.packb([request_id, 0, command]))
+            while not (found := [answer for answered, answer in answers if answered == request_id]):
+                received = await loop.sock_recv(connection, 4096)
+                assert received, "the member keeps the connection"
+                answers.feed(received)
+            assert found[0][0] == OK, found
+
+
 async def run_load(endpoints: str, puts_per_s: int, value_bytes: int) -> None:
-    """Until it is cancelled. Locks, jobs and the keys of short-lived clients have a new name each time."""
+    """Until it is cancelled. Locks and jobs have a new name each time."""
     import raftkv
 
     chance = random.Random(1)
@@ -162,14 +194,8 @@ async def run_load(endpoints: str, puts_per_s: int, value_bytes: int) -> None:
             claim = await jobs.claim(0)
             await claim.complete("done")
 
-        async def visit(number: int) -> None:
-            async with raftkv.connect(endpoints) as visitor, visitor.watch(f"visitors/{number}") as events:
-                lease = await visitor.lease_grant(10)
-                await visitor.put(f"visitors/{number}", "here", lease=lease)  # it expires after the client has left
-                await anext(aiter(events))
-
         tasks.create_task(watch())
-        for action in (put, lock, run_job, visit):
+        for action in (put, lock, run_job, partial(visit, endpoints.split(","))):
             tasks.create_task(repeat(action))
 
 
@@ -198,8 +224,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--hours", type=float, default=6, help="of virtual time (default 6)")
     parser.add_argument("--members", type=int, default=1, help="of the cluster (default 1)")
-    parser.add_argument("--puts", type=int, default=3, help="each second (default 3)")
-    parser.add_argument("--value-bytes", type=int, default=4096, help="default 4096: the log is full after 1.5 hours")
+    parser.add_argument("--puts", type=int, default=2, help="each second (default 2)")
+    parser.add_argument("--value-bytes", type=int, default=8192, help="default 8192: the log is full after an hour")
     parser.add_argument("--limit", action="append", default=[], metavar="NAME=NUMBER", help="a limit of the members")
     chosen = parser.parse_args()
     clock = VirtualTime()
