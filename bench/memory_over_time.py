@@ -172,8 +172,8 @@ async def run_load(endpoints: str, puts_per_s: int, value_bytes: int) -> None:
     import raftkv
 
     chance = random.Random(1)
-    async with raftkv.connect(endpoints) as kv, asyncio.TaskGroup() as tasks:
-        jobs = kv.jobs("work", ttl=TTL_S)
+    async with raftkv.connect(endpoints) as kv, kv.lease(TTL_S) as lease, asyncio.TaskGroup() as tasks:
+        jobs = kv.jobs("work", lease=lease)
 
         async def put(_: int) -> None:
             for _ in range(puts_per_s * ROUND_S // PUTS_IN_FLIGHT):
@@ -186,7 +186,7 @@ async def run_load(endpoints: str, puts_per_s: int, value_bytes: int) -> None:
                     pass
 
         async def lock(number: int) -> None:
-            async with kv.lock(f"lock-{number}", ttl=TTL_S):
+            async with kv.lock(f"lock-{number}", lease=lease):
                 await kv.get("keys/0")
 
         async def run_job(number: int) -> None:

@@ -1,4 +1,4 @@
-"""Returns freed memory to the system after a crowd of clients or a large write.
+"""Returns freed memory to the system after a crowd of clients or a large write, and every ten minutes.
 
 glibc keeps what was freed between blocks that are still in use, for ever if nobody asks (malloc_trim). Other C
 libraries return it by themselves, or have no such call.
@@ -15,6 +15,7 @@ log = logging.getLogger("raftkv.memory")
 CONNECTION_BYTES: Final = 8 * 1024  # of an open client connection, measured
 FREED_BYTES_MIN: Final = 32 * 1024 * 1024
 INTERVAL_SECONDS: Final = 10.0
+INTERVAL_SECONDS_MAX: Final = 600.0  # steady writes leave gaps too, as old log entries are freed
 
 
 def find_trim() -> Callable[[int], Any] | None:
@@ -35,17 +36,20 @@ class MemoryTrimmer:
         self._thread = thread
         self._peak_bytes = self._last_bytes = 0
         self._next_at = 0.0
+        self._due_at = now() + INTERVAL_SECONDS_MAX
 
     def tick(self, connections: int, overlay_bytes: int, *, is_short: bool = False) -> None:
         """Called twice a second, with what is in use now. `is_short`: memory is short, so it is always worth it."""
         used_bytes = connections * CONNECTION_BYTES + overlay_bytes
         self._peak_bytes = max(self._peak_bytes, used_bytes)
         is_quiet, self._last_bytes = used_bytes >= self._last_bytes, used_bytes
-        is_worth_it = is_short or (is_quiet and self._peak_bytes - used_bytes >= FREED_BYTES_MIN)
+        is_due = self._now() >= self._due_at
+        is_worth_it = is_short or (is_quiet and (is_due or self._peak_bytes - used_bytes >= FREED_BYTES_MIN))
         if self._trim is None or not is_worth_it:
             return
         if self._now() >= self._next_at:
             self._next_at = self._now() + INTERVAL_SECONDS
+            self._due_at = self._now() + INTERVAL_SECONDS_MAX
             self._peak_bytes = used_bytes
             self._thread.submit(self._run)
 

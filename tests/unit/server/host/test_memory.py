@@ -5,7 +5,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 
 import pytest
 
-from raftkv.server.host.memory import INTERVAL_SECONDS, MemoryTrimmer, find_trim
+from raftkv.server.host.memory import INTERVAL_SECONDS, INTERVAL_SECONDS_MAX, MemoryTrimmer, find_trim
 
 MIB = 1024 * 1024
 
@@ -42,6 +42,16 @@ def test_while_memory_is_short_it_is_always_worth_it(thread: Executor) -> None:
     assert trimmed.acquire(timeout=10)
     trimmer.tick(10, 0, is_short=True)
     assert not trimmed.acquire(blocking=False), "not that often"
+
+
+def test_under_a_steady_load_it_is_done_every_ten_minutes(thread: Executor) -> None:
+    now_s, trims = 0.0, []
+    trimmer = MemoryTrimmer(lambda: now_s, trims.append, thread)
+    while now_s < 3.5 * INTERVAL_SECONDS_MAX:
+        now_s += 0.5
+        trimmer.tick(10, MIB)
+    thread.shutdown()
+    assert len(trims) == 3
 
 
 def test_a_few_connections_and_common_commits_are_not_worth_it(thread: Executor) -> None:
