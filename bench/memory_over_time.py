@@ -2,7 +2,7 @@
 
     TMPDIR=/dev/shm python bench/memory_over_time.py --hours 6
 
-Whole members (ports, service, log, LMDB store and their threads) and asyncio clients run in this process, so the
+Complete members (ports, service, log, LMDB store and their threads) and asyncio clients run in this process, so the
 figures are the sum of all. Only the clocks are replaced, and a tick is longer. The load: puts on 10,000 keys, a watch
 on them, locks, jobs, and clients that connect, use a lease and a watch, and leave. Linux only.
 """
@@ -35,7 +35,9 @@ PUTS_IN_FLIGHT = 5
 TTL_S = 7 * 86_400  # the client renews leases in a thread, which cannot follow virtual time
 SAMPLE_S = 1800
 GROWTH_MIB_MAX = 2.0  # for each member, in the second half of the run
-OBJECTS_GROWTH_MAX = 0.03  # a small leak can hide in memory that the allocator has in reserve
+# A leak can hide in memory that the allocator has in reserve. But so many objects may wait for a member's next garbage
+# collection (GC_THRESHOLDS in server/main.py).
+OBJECTS_GROWTH_MAX = 50_000
 
 
 class VirtualTime(selectors.DefaultSelector):
@@ -233,9 +235,9 @@ def main() -> int:
     loop = VirtualLoop(clock)
     samples = loop.run_until_complete(measure(loop, chosen))
     middle, last = samples[len(samples) // 2], samples[-1]
-    grown_mib, more_objects = last.own_mib - middle.own_mib, last.objects / middle.objects - 1
+    grown_mib, more_objects = last.own_mib - middle.own_mib, last.objects - middle.objects
     is_level = grown_mib <= GROWTH_MIB_MAX * chosen.members and more_objects <= OBJECTS_GROWTH_MAX
-    print(f"{'level' if is_level else 'GROWS'}: {grown_mib:+.1f} MiB, {more_objects:+.1%} objects in the second half")
+    print(f"{'level' if is_level else 'GROWS'}: {grown_mib:+.1f} MiB, {more_objects:+} objects in the second half")
     return 0 if is_level else 1
 
 
