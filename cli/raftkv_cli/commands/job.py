@@ -697,7 +697,11 @@ VERB = Verb(
             "--directory", "submit: where `work` runs the command (default: where it runs)", "DIR", convert=directory
         ),
         Option(
-            "--env", "submit: a variable for the command; can be repeated", "NAME=VALUE", convert=variable, repeats=True
+            "--env",
+            "submit: a variable for the command, which all who can read the job see; can be repeated",
+            "NAME=VALUE",
+            convert=variable,
+            repeats=True,
         ),
         Option(
             "--tenant",
