@@ -91,7 +91,7 @@ def test_a_command(name, text, start, folder, environment, shared_cluster, ports
 
 
 def test_the_lock_in_python(start, folder, environment):
-    assert "b'v8'" in finish(start(sys.executable, str(folder / "merge.py"), **environment))
+    assert "v8" in finish(start(sys.executable, str(folder / "merge.py"), **environment)).splitlines()
 
 
 @pytest.mark.long
