@@ -70,18 +70,17 @@ def test_the_test(tmp_path):
 
 def test_the_endpoint(healthy, monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    monkeypatch.chdir(tmp_path)
     write("rebuild.py", tmp_path)
-    program = runpy.run_path("rebuild.py")
+    program = runpy.run_path(str(tmp_path / "rebuild.py"))
     with program["kv"] as kv, raftkv.Client() as other:
-        assert program["rebuild"](lambda: b"index") == 200
+        assert program["rebuild"](lambda: b"index", tmp_path) == 200
         assert Path(kv.get_text("index/current")).read_bytes() == b"index"
         with other.lock("rebuild"):
-            assert program["rebuild"](lambda: b"second") == 409
+            assert program["rebuild"](lambda: b"second", tmp_path) == 409
 
         def lose_the_lock():
             other.lock("rebuild").break_hold(other.lock("rebuild").queue()[0].token)
             return b"stale"
 
-        assert program["rebuild"](lose_the_lock) == 503
+        assert program["rebuild"](lose_the_lock, tmp_path) == 503
         assert Path(kv.get_text("index/current")).read_bytes() == b"index"

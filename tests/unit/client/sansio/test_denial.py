@@ -4,9 +4,10 @@ import pytest
 
 from raftkv.client.sansio.denial import with_subject
 from raftkv.errors import KeyNotFound, PermissionDenied
-from raftkv.wire.commands import GET, GUARDED, LEASES, PUT, Command
+from raftkv.wire.commands import GET, GUARDED, LEASES, PUT, TXN, Command
 
 PUT_A: Command = [PUT, 1, b"a\n", b"v", 0, 0]
+NESTED = [TXN, 0, [], [[PUT, 0, key, b"", 0, 0] for key in (b"b", b"c", b"d")], []]
 
 
 @pytest.mark.parametrize(
@@ -15,6 +16,10 @@ PUT_A: Command = [PUT, 1, b"a\n", b"v", 0, 0]
         (PUT_A, r"user 'ann' has no permission to write 'a\n'"),
         ([GUARDED, 1, [[b"k", 7]], PUT_A], r"user 'ann' has no permission to write 'a\n'"),
         ([GET, 0, b"b"], "user 'ann' has no permission to read 'b'"),
+        (
+            [TXN, 0, [[0, 0, b"a\n", 0, b""]], [PUT_A], [NESTED]],
+            r"user 'ann' has no permission for a transaction on 'a\n', 'b', 'c' and 1 more",
+        ),
         ([LEASES, 0], "user 'ann' has no permission for this request"),
     ],
 )
