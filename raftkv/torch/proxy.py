@@ -7,7 +7,7 @@ protocol cannot report errors. So when a request fails for good, the proxy close
 Most writes have no answer, and the client takes them as done. They are executed even if the client has disconnected.
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So the clients that wait
-for a queue, through any proxy, take turns: only one at a time is told that there is an item. A client's turn ends with
+for a queue, through any proxy, take turns: only one at a time learns that there is an item. A client's turn ends with
 its next request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys

@@ -34,7 +34,7 @@ KILL_SECONDS_MAX: Final = 2.0
 """SIGKILL comes before a lease may expire, because exiting takes time: by KILL_SHARE of the TTL, up to this limit."""
 UPDATE_SHARE: Final = 0.05
 UPDATE_SECONDS_MAX: Final = 1.0
-"""The supervisor is told of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
+"""The supervisor learns of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
 
 
 def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Deadlines:

@@ -152,7 +152,7 @@ async def free_old_jobs(kv: raftkv.AsyncClient, records: list[state.Record]) -> 
     leases: set[int] = set()
     for name in {held.queue for held in found}:
         with suppress(PermissionDenied):  # this worker may log in as another user than the previous one
-            # Revoke only if the cluster knows the old worker. A cluster that was created anew may have given the same
+            # Revoke only if the cluster knows the old worker. A cluster that was created again may have given the same
             # ids to unrelated leases.
             known = {worker.name for worker in await kv.jobs(name).workers()}
             leases.update(*(held.leases for held in found if held.queue == name and held.worker in known))

@@ -155,7 +155,7 @@ class AsyncHold:
     async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
         """Close the hold, and repeat the request that ends it for as long as its lease is valid.
 
-        `what` and `waits` are passed to `release`. `attempt` is told whether an earlier attempt may have taken effect,
+        `what` and `waits` are passed to `release`. `attempt` learns whether an earlier attempt may have taken effect,
         and raises LockLost if the hold was already gone. This method raises that LockLost, or the error of the last
         attempt. After another error than LockLost the hold is open again, unless the attempts continue in the
         background.

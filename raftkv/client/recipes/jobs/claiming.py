@@ -179,7 +179,7 @@ class JobClaimer:
                 continue
 
             # The upkeep can queue jobs, which makes the view stale. A caller with a timeout of 0 cannot wait for the
-            # next regular upkeep, so the upkeep runs now, before the caller is told that there is no job.
+            # next regular upkeep, so the upkeep runs now, before the caller learns that there is no job.
             is_due = self._upkeep.is_due(view.last_upkeep, self.choice.upkeep_s, bool(queued))
             if (is_due or (deadline.timeout_s == 0 and not queued)) and await self._upkeep.run(view.last_upkeep):
                 continue
