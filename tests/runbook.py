@@ -32,7 +32,5 @@ def certificates(*, names: str) -> tuple[str, str]:
     """docs/tls.md: the commands that make the CA, and those that issue a certificate to each member,
     also for `names`.
     """
-    authority, loop, each = (
-        block("A small CA with openssl", page="tls").partition("raftkv serve")[0].partition("for n in")
-    )
+    authority, loop, each = block("A small CA with openssl", page="tls").partition("for n in")
     return authority, (loop + each).replace("IP:127.0.0.1", f"IP:127.0.0.1{names}")

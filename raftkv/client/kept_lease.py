@@ -146,7 +146,7 @@ class AsyncKeptLease:
             self._let_expire()
             ends_at = sent_at + (self._client._timeout_s if self._timeout is None else self._timeout)
             # The lease may have been granted, so try to revoke it. Skip that if the whole timeout has passed without
-            # an answer, because the revocation would most likely wait in vain as well.
+            # an answer, because the revocation would most likely get no answer either.
             if not self._shared_id and getattr(error, "may_have_happened", True) and clock() < ends_at:
                 await self._withdraw(lease_id)
             raise
