@@ -37,9 +37,10 @@ def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
         try:
             yield client
         except Unreachable as error:
-            # This is how etcd looks to the native client: it accepts the connection, and then waits for the rest of
-            # what it takes for an HTTP request.
-            if client._was_reached or is_etcd(settings) or "(timed out)" not in error.message:
+            # This is how etcd looks to the native client: it takes the greeting for an HTTP request and waits for the
+            # end of the line. If the random session id happens to contain one, it closes the connection.
+            looks_like_etcd = "(timed out)" in error.message or "before its greeting" in error.message
+            if client._was_reached or is_etcd(settings) or not looks_like_etcd:
                 raise
             advice = "if the server is etcd, write etcd:// in front of the endpoints"
             raise Unreachable(f"{error.message}; {advice}", details=error.details) from None
