@@ -390,10 +390,11 @@ class _TxnCheck:
 
     def txn_bytes(self, command: Sequence[Any], operations_max: int, depth: int) -> int:
         """A nested transaction may use only what its parent left: that ends the recursion."""
-        _, _, compares, success, failure = _fields(command, 5, "TXN")
+        _fields(command, 5, "TXN")
+        compares, success, failure = command[2], command[3], command[4]
         if type(compares) is not list or type(success) is not list or type(failure) is not list:
             raise InvalidRequest("compares and branches of TXN must be lists")
-        widest = max(len(compares), len(success), len(failure))
+        widest = max(len(compares), max(len(success), len(failure)))  # only `max` of two is compiled
         if widest > operations_max:
             raise TooManyOperations(
                 f"the transaction has more operations than the limit of {self.bounds.txn_operations_max} "
@@ -455,7 +456,8 @@ class _TxnCheck:
             self.deletes.append(key)
             return len(key)
         if kind == RANGE and len(operation) == 12 and not data:
-            for number in operation[4:]:
+            for place in range(4, 12):
+                number = operation[place]
                 if type(number) is not int or number:
                     return 0
             return len(key)

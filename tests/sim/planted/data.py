@@ -290,7 +290,7 @@ def one_compare_is_enough() -> Iterator[None]:
         kind, sequence, compares, *branches = command
         for enough in [[compare] for compare in compares] or [[]]:
             chosen = yield from plan(mvcc, [kind, sequence, enough, *branches], revision)
-            if chosen.succeeded:
+            if chosen.outcomes[0]:
                 break
         return chosen
 
@@ -311,9 +311,9 @@ def nested_compare_too_late() -> Iterator[None]:
         mvcc: Mvcc, chosen: Plan, reply_bytes_max: int, revision: int | None = None
     ) -> Steps[list[list[Any]]]:
         responses: list[list[Any]] = []
-        for command, nested in chosen.steps:
-            late = (yield from plan(mvcc, command, revision)) if nested is not None else None
-            responses += yield from execute(mvcc, Plan(chosen.succeeded, [(command, late)]), reply_bytes_max, revision)
+        for command in chosen.operations[0][3 if chosen.outcomes[0] else 4]:
+            late = yield from plan(mvcc, [TXN, 0, [], [command], []], revision)
+            responses += yield from execute(mvcc, late, reply_bytes_max, revision)
         return responses
 
     with swapped(transactions, "_execute", execute_late):

@@ -6,7 +6,7 @@ checked, all puts before all ranges. Then they are executed at one revision. Eac
 before it.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from raftkv.common.units import Revision
 from raftkv.errors import KeyNotFound
@@ -35,15 +35,22 @@ from raftkv.wire.commands import (
     Command,
 )
 
+_END: Final[Command] = [-1]
+
 
 class Plan:
-    """The operations of the selected branch. A nested transaction has its own plan."""
+    """The selected branches of a transaction and of those nested in it.
 
-    __slots__ = ("steps", "succeeded")
+    `operations` are in the order of execution: each TXN, the outermost first, is followed by the operations of its
+    selected branch, and then by `_END`. `outcomes` says for each TXN whether its compares hold. These lists are flat,
+    because an object and a generator for each nested transaction would cost as much as its operations.
+    """
 
-    def __init__(self, succeeded: bool, steps: "list[tuple[Command, Plan | None]]") -> None:
-        self.succeeded = succeeded
-        self.steps = steps
+    __slots__ = ("operations", "outcomes")
+
+    def __init__(self) -> None:
+        self.operations: list[Command] = []
+        self.outcomes: list[bool] = []
 
 
 def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answer]:
@@ -53,44 +60,52 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answe
     """
     assert not mvcc.sub, "no other command is in progress"
     plan = yield from _plan(mvcc, command)
-    _check_puts(mvcc, plan, [])
+    _check_puts(mvcc, plan)
     _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
     responses = yield from _execute(mvcc, plan, reply_bytes_max)
-    return [OK, mvcc.finish(), plan.succeeded, responses]
+    return [OK, mvcc.finish(), plan.outcomes[0], responses]
 
 
 def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, revision: Revision) -> Steps[Answer]:
     """Answer a validated READ_TXN at a revision. Raises FutureRevision or Compacted."""
-    plan = yield from _plan(mvcc, command, revision)
+    plan = yield from _plan(mvcc, [TXN, *command[1:]], revision)
     _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
     responses = yield from _execute(mvcc, plan, reply_bytes_max, revision)
-    return [OK, revision, plan.succeeded, responses]
+    return [OK, revision, plan.outcomes[0], responses]
 
 
 def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Steps[Plan]:
     """Evaluate the compares at a revision (None: now)."""
-    compares: list[Command] = command[2]
-    succeeded = True
-    for compare in compares:
-        key: bytes = compare[2]
-        range_end: bytes = compare[4]
-        is_now = revision is None or revision == mvcc.revision
-        if not range_end:
-            succeeded = _holds(compare, mvcc.get(key) if revision is None else mvcc.get_at(key, revision))
-        elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):  # most ask whether a prefix has no keys
-            succeeded = _holds(compare, None)
-        else:
-            succeeded = yield from _holds_for_all(mvcc, compare, revision)
-        if not succeeded:
-            break
-    branch: list[Command] = command[3] if succeeded else command[4]
-    steps: list[tuple[Command, Plan | None]] = []
-    for operation in branch:
+    plan = Plan()
+    waiting = [command]  # the next one is last
+    while waiting:
+        operation = waiting.pop()
+        plan.operations.append(operation)
         kind: int = operation[0]
-        steps.append((operation, (yield from _plan(mvcc, operation, revision)) if kind == TXN else None))
-    return Plan(succeeded, steps)
+        if kind != TXN:
+            continue
+        compares: list[Command] = operation[2]
+        succeeded = True
+        for compare in compares:
+            key: bytes = compare[2]
+            range_end: bytes = compare[4]
+            is_now = revision is None or revision == mvcc.revision
+            if not range_end:
+                succeeded = _holds(compare, mvcc.get(key) if revision is None else mvcc.get_at(key, revision))
+            elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):  # most ask whether a prefix has no keys
+                succeeded = _holds(compare, None)
+            else:
+                succeeded = yield from _holds_for_all(mvcc, compare, revision)
+            if not succeeded:
+                break
+        plan.outcomes.append(succeeded)
+        branch: list[Command] = operation[3] if succeeded else operation[4]
+        waiting.append(_END)
+        for inner in reversed(branch):
+            waiting.append(inner)  # noqa: PERF402 (compiled, this loop needs no iterator)
+    return plan
 
 
 def _holds(compare: Command, record: bytes | None) -> bool:
@@ -132,12 +147,11 @@ def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> S
     return not is_empty or _holds(compare, None)
 
 
-def _check_puts(mvcc: Mvcc, plan: Plan, deletes: list[Command]) -> None:
-    for operation, nested in plan.steps:
+def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
+    deletes: list[Command] = []
+    for operation in plan.operations:
         kind: int = operation[0]
-        if nested is not None:
-            _check_puts(mvcc, nested, deletes)
-        elif kind == DELETE_RANGE:
+        if kind == DELETE_RANGE:
             deletes.append(operation)
         elif kind == PUT:
             key: bytes = operation[2]
@@ -158,11 +172,9 @@ def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
 
 
 def _check_ranges(mvcc: Mvcc, plan: Plan) -> None:
-    for operation, nested in plan.steps:
+    for operation in plan.operations:
         kind: int = operation[0]
-        if nested is not None:
-            _check_ranges(mvcc, nested)
-        elif kind == RANGE:
+        if kind == RANGE:
             revision: int = operation[5]
             if revision > 0:
                 check_revision(mvcc, revision)
@@ -177,12 +189,20 @@ def _execute(
 
     A plan that only reads has a `read_revision`. Otherwise its ranges see the changes in progress.
     """
-    responses: list[list[Any]] = []
-    for operation, nested in plan.steps:
+    responses: list[list[Any]] = []  # of the transaction in progress
+    outer: list[list[list[Any]]] = []  # those of the transactions around it
+    begun = 0
+    for operation in plan.operations:
         kind: int = operation[0]
-        if nested is not None:
-            inner = yield from _execute(mvcc, nested, reply_bytes_max, read_revision)
-            responses.append([TXN, read_revision or mvcc.revision_in_progress(), nested.succeeded, inner])
+        if kind == TXN:
+            inner: list[list[Any]] = []
+            responses.append([TXN, 0, plan.outcomes[begun], inner])
+            outer.append(responses)
+            responses = inner
+            begun += 1
+        elif operation is _END:
+            responses = outer.pop()
+            responses[-1][1] = read_revision or mvcc.revision_in_progress()
         elif kind == PUT:
             previous = operations.put(mvcc, operation)
             responses.append([PUT, mvcc.revision_in_progress(), previous])
@@ -201,4 +221,5 @@ def _execute(
             while not cursor.step():
                 yield
             responses.append([RANGE, *cursor.answer()[1:]])
-    return responses
+    outermost: list[list[Any]] = responses[0][3]
+    return outermost
