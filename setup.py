@@ -25,10 +25,11 @@ MODULES = {
     "server/raft": "*",
     "server/wal": "disk frame wal",
     "server/transport": "frames listener peers socket_write",
-    "server/store": "apply commit sessions state store",
+    "server/store": "apply commit sessions state stats store",
     "server/store/mvcc": (
         "creation_order event_pages gaps key_counts mvcc operations overlay records transactions version_index"
     ),
+    "server/store/keyspace": "lmdb_pages",
     "server/store/pools": "requests",
     "server/store/watch": "delivery watch_index",
     "server/replica": "digests forwarding groups lessor reads replica service watch_service write_queue",

@@ -6,7 +6,6 @@ the path always leads to a complete store, the old one or the new one.
 """
 
 import os
-import zlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
@@ -20,6 +19,7 @@ from raftkv.server.store.keyspace.lock_file import LOCK_SUFFIX, remove_lock_file
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.keyspace.page_sums import remove_sums
 from raftkv.server.store.meta import StoredState, load_cluster, load_state
+from raftkv.server.support.checksums import crc32
 from raftkv.wire.settings import Settings
 
 _PIECE_BYTES: Final = 1024 * 1024
@@ -134,7 +134,7 @@ class SnapshotReceiver:
         except OSError as error:
             raise disk_error(error, self.path) from error
         if self._checksum is not None:
-            self._checksum = zlib.crc32(data, self._checksum)
+            self._checksum = crc32(data, self._checksum)
         self._next_offset += len(data)
         return self._next_offset
 
@@ -265,7 +265,7 @@ def _size_and_checksum(path: str) -> tuple[int, int]:
     with open(path, "rb") as file:
         while piece := file.read(_PIECE_BYTES):
             size_bytes += len(piece)
-            checksum = zlib.crc32(piece, checksum)
+            checksum = crc32(piece, checksum)
     return size_bytes, checksum
 
 

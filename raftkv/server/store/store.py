@@ -7,7 +7,6 @@ were not committed are applied again from the log, with the same answers and the
 """
 
 import struct
-import zlib
 from collections import deque
 from time import perf_counter
 from typing import Any, Callable, Collection, Final, Sequence, TypeAlias
@@ -44,6 +43,7 @@ from raftkv.server.store.sessions import load_sessions
 from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.support.checksums import crc32
 from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.settings import LimitsInForce, settings_of
@@ -340,13 +340,13 @@ class Store:
         while len(events) - start > _STEPS_AT_END * mvcc.keys_per_step:
             piece = events[start : start + mvcc.keys_per_step]
             self._report_events(piece, more=True)
-            digest = zlib.crc32(b"".join(piece), digest)
+            digest = crc32(b"".join(piece), digest)
             start += len(piece)
             yield
         piece = events[start:] if start else events
         self._report_events(piece, more=False)
         summary = _SUMMARY.pack(entry.index, mvcc.revision, state.clock_ms, len(state.sessions.by_id))
-        self.digest = zlib.crc32(b"".join((*piece, *state.effects, summary)), digest)
+        self.digest = crc32(b"".join((*piece, *state.effects, summary)), digest)
         self.applied_index, self.applied_term = entry.index, entry.term
         if state.cluster.settings is not self.limits_in_force.settings:
             self.limits_in_force = LimitsInForce(self._limits, state.cluster.settings)

@@ -10,7 +10,6 @@ whose handshake shows that they know it.
 """
 
 import struct
-import zlib
 from dataclasses import dataclass
 from operator import attrgetter, itemgetter
 from typing import Any, Callable, Final, Sequence, TypeAlias
@@ -20,6 +19,7 @@ import msgpack
 from raftkv.common.units import Index, NodeId, Term
 from raftkv.errors import ProtocolError
 from raftkv.server.raft import messages as raft
+from raftkv.server.support.checksums import crc32
 
 PROTOCOL_VERSION: Final = 1
 HELLO_FRAME_BYTES_MAX: Final = 4096
@@ -235,10 +235,10 @@ def frames_of(packed: list[bytes], frame_bytes_max: int) -> list[bytes]:
 def frame_of(parts: list[bytes]) -> bytes:
     """One frame with these encoded messages."""
     head = _pack_array_header(len(parts))
-    length, crc = len(head), zlib.crc32(head)
+    length, crc = len(head), crc32(head)
     for part in parts:
         length += len(part)
-        crc = zlib.crc32(part, crc)
+        crc = crc32(part, crc)
     return b"".join((_HEADER.pack(length, crc), head, *parts))
 
 
@@ -301,7 +301,7 @@ class FrameReader:
 
 
 def _decode_body(body: bytes | memoryview, crc: int) -> list[PeerMessage]:
-    if zlib.crc32(body) != crc:
+    if crc32(body) != crc:
         raise ProtocolError("a frame's checksum is wrong")
     try:
         raw = msgpack.unpackb(

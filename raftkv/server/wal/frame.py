@@ -19,10 +19,10 @@ for a bad frame:
 import struct
 from dataclasses import dataclass, field
 from typing import Callable, Final, Iterator, Sequence, TypeAlias
-from zlib import adler32, crc32
 
 from raftkv.common.units import Index, NodeId, Term
 from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.support.checksums import adler32, crc32
 
 # Records.
 

@@ -22,7 +22,6 @@ import mmap
 import os
 import struct
 import time
-import zlib
 from array import array
 from threading import Lock
 from typing import Final
@@ -37,6 +36,7 @@ from raftkv.server.store.keyspace.lmdb_pages import (
     read_between,
     read_meta,
 )
+from raftkv.server.support.checksums import crc32
 from raftkv.server.support.flipped_bits import find, flip
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
@@ -136,7 +136,7 @@ class PageSums:
         for start in range(0, len(expected), PAGES_PER_STEP):
             data = memoryview(self._read(first + start, PAGES_PER_STEP))
             for number, checksum in enumerate(expected[start : start + PAGES_PER_STEP]):
-                if checksum and (zlib.crc32(data[number * size : (number + 1) * size]) or 1) != checksum:
+                if checksum and (crc32(data[number * size : (number + 1) * size]) or 1) != checksum:
                     return first + start + number
         return None
 
@@ -149,7 +149,7 @@ class PageSums:
             data = self._read(number, 1)
             # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this
             # order one of the two has the checksum. LMDB does not use the page again while it is read.
-            if (zlib.crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
+            if (crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
             return data
 
@@ -216,7 +216,7 @@ class PageSums:
         page = self.damaged_page(self._sums)
         while page is not None:
             data = self._read(page, 1)
-            bit = find((zlib.crc32(data) or 1) ^ self._sums[page], len(data)) if self._flips_back else None
+            bit = find((crc32(data) or 1) ^ self._sums[page], len(data)) if self._flips_back else None
             if bit is None:
                 raise self.damage(page)
             repaired[page] = flip(data, bit)
@@ -259,7 +259,7 @@ class PageSums:
         while offset + _FRAME.size <= len(data):
             magic, checksum, gone_count, added_count, *metas = _FRAME.unpack_from(data, offset)
             end = offset + _FRAME.size + 4 * (gone_count + 2 * added_count)
-            if magic != _MAGIC or end > len(data) or zlib.crc32(data[offset + _CHECKED_FROM : end]) != checksum:
+            if magic != _MAGIC or end > len(data) or crc32(data[offset + _CHECKED_FROM : end]) != checksum:
                 break
             numbers = array(_NUMBERS, data[offset + _FRAME.size : end])
             gone, rest = numbers[:gone_count], numbers[gone_count:]
@@ -299,7 +299,7 @@ class PageSums:
             raise IndexError(f"page {numbers[-1]} is behind the end of the file")
         for start in range(0, len(numbers), PAGES_PER_PIECE):
             pages = [view[number * size : (number + 1) * size] for number in numbers[start : start + PAGES_PER_PIECE]]
-            sums.extend([checksum or 1 for checksum in map(zlib.crc32, pages)])
+            sums.extend([checksum or 1 for checksum in map(crc32, pages)])
             time.sleep(0)
         return sums
 
@@ -321,7 +321,7 @@ class PageSums:
             sums = array(_NUMBERS, [checksum for checksum in self._sums if checksum])
         body = _FRAME.pack(_MAGIC, 0, len(gone), len(added), *self._metas)[_CHECKED_FROM:]
         body += gone.tobytes() + added.tobytes() + sums.tobytes()
-        frame = _MAGIC + struct.pack("<I", zlib.crc32(body)) + body
+        frame = _MAGIC + struct.pack("<I", crc32(body)) + body
         target = path + ".tmp" if is_whole else path
         try:
             file = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if is_whole else 0), 0o600)

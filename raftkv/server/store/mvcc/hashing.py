@@ -8,7 +8,6 @@ steps between other work. The value differs from etcd's, which covers etcd's own
 """
 
 import struct
-import zlib
 from itertools import takewhile
 from typing import Final
 
@@ -32,6 +31,7 @@ from raftkv.server.store.mvcc.records import (
     key_value,
     revision_of,
 )
+from raftkv.server.support.checksums import crc32
 from raftkv.wire import builders
 from raftkv.wire.commands import KeyValueItems
 
@@ -94,13 +94,13 @@ class ContentHash:
         if not cursor.step():
             return
         _, _, key_values, more, _ = cursor.answer()
-        self.checksum = zlib.crc32(b"".join(map(_pack_key_value, key_values)), self.checksum)
+        self.checksum = crc32(b"".join(map(_pack_key_value, key_values)), self.checksum)
         self._range = self._range_from(key_values[-1][0] + b"\0") if more else None
 
     def _hash_events(self, position: bytes) -> None:
         records, following = read_events(self._mvcc, position, EVENTS_PER_STEP, BYTES_PER_STEP)
         within = [record for record in records if revision_of(record) <= self.revision]
-        self.checksum = zlib.crc32(b"".join(within), self.checksum)
+        self.checksum = crc32(b"".join(within), self.checksum)
         self._position = following if len(within) == len(records) else None
 
 
@@ -123,7 +123,7 @@ def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes
     if not within:
         return 0, FIRST_KEYS
     last_revision, sub = POSITION.unpack(within[-1][:POSITION_BYTES])
-    return zlib.crc32(b"".join(within)), _EVENTS + position_of(last_revision, sub + 1)
+    return crc32(b"".join(within)), _EVENTS + position_of(last_revision, sub + 1)
 
 
 def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes]:
@@ -133,7 +133,7 @@ def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes
     while following is not None and not budget.more:
         found, following = mvcc.scan(following, None, revision, PIECE_KEYS_READ, deleted)
         records += budget.take(found)
-    checksum = zlib.crc32(b"".join(_pack_key_value(key_value(record)) for record in records))
+    checksum = crc32(b"".join(_pack_key_value(key_value(record)) for record in records))
     return checksum, _KEYS + key_of(records[-1]) + b"\0" if budget.more else FIRST_EVENTS
 
 

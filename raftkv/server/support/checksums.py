@@ -1,0 +1,8 @@
+"""The checksums of zlib, computed by zlib-ng with the processor's vector instructions: four times as fast."""
+
+__all__ = ["adler32", "crc32"]
+
+try:
+    from zlib_ng.zlib_ng import adler32, crc32
+except ImportError:  # raftkv was upgraded without its extra `server`; the results are the same
+    from zlib import adler32, crc32  # type: ignore[assignment]
