@@ -61,7 +61,7 @@ def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
 
 
 def test_all_members_killed_at_once_come_back_with_everything(cluster):
-    """Power loss of the whole cluster, twice, under load."""
+    """Twice, under load. The page cache survives SIGKILL, so power losses are left to the simulator."""
     with LibraryWorkload(cluster.endpoints) as workload:
         for _ in range(2):
             workload.wait_acknowledged(300)

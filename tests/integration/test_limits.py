@@ -125,14 +125,14 @@ def environment(limits):
     return {f"RAFTKV_LIMITS_{name.upper()}": str(value) for name, value in limits.items()}
 
 
-ROWS = []
+ROWS = {}  # by function, because one may exceed several limits
 
 
 def row(limit, protocol, *, on):
     """The function exceeds the limit by this protocol, on this member."""
 
     def add(function):
-        ROWS.append(pytest.param(on, function, id=f"{limit}-{protocol}"))
+        ROWS.setdefault(function, pytest.param(on, function, id=f"{limit}-{protocol}"))
         LIMITS_WITH_ROW.add(limit)
         assert limit in (REPLICATION if on == "replication" else MEMBERS[on]), "the limit is low there"
         return function
@@ -1023,13 +1023,8 @@ def members():
         yield member
 
 
-PASSED = set()  # one function may exceed several limits
-
-
-@pytest.mark.parametrize(("name", "exceed"), ROWS)
+@pytest.mark.parametrize(("name", "exceed"), ROWS.values())
 def test_a_client_sends_twice_as_much(members, name, exceed):
-    if exceed in PASSED:
-        return
     cluster = members(name)
     node = Member(cluster.leader())
     with LoopProbe(node) as probe:
@@ -1038,7 +1033,6 @@ def test_a_client_sends_twice_as_much(members, name, exceed):
     assert probe.longest_s < HELD_UP_S_MAX, "another client had to wait"
     assert node.running
     assert "Traceback" not in node.daemon.log_text()
-    PASSED.add(exceed)
 
 
 def test_each_limit_has_a_row():

@@ -85,6 +85,7 @@ def test_nothing_starts_on_a_closed_client(cluster):
     kv = raftkv.Client(cluster.endpoints)
     kv.put("k", "v")
     kv.close()
+    threads = set(threading.enumerate())
     started = lambda: kv.start(lambda kv: kv.get("k"))  # noqa: E731
     for begin in (
         lambda: kv.wait("k"),
@@ -95,8 +96,7 @@ def test_nothing_starts_on_a_closed_client(cluster):
     ):
         with pytest.raises(ClientClosed):
             begin()
-    assert kv._kv_engine._waits is None
-    assert kv._kv_engine._renewer is None
+    assert set(threading.enumerate()) <= threads
 
 
 def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):

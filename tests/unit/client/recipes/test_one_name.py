@@ -1,6 +1,7 @@
 """A team names everything after its model: recipes of one name do not disturb each other."""
 
 import asyncio
+from itertools import permutations
 
 import pytest
 
@@ -85,11 +86,8 @@ CONFLICTS = {
 }
 
 
-@pytest.mark.parametrize("second", USES)
-@pytest.mark.parametrize("first", USES)
+@pytest.mark.parametrize(("first", "second"), [two for two in permutations(USES, 2) if frozenset(two) not in CONFLICTS])
 async def test_both_work(kv, first, second):
-    if first is second or frozenset({first, second}) in CONFLICTS:
-        return
     await first(kv)
     await asyncio.create_task(second(kv))
 
