@@ -96,6 +96,7 @@ LEASE_REVOKE: Final = 7
 GUARDED: Final = 8
 COMPACT: Final = 9
 TAKE: Final = 28
+TXN_DEPTH_MAX: Final = 128  # levels of transactions inside a transaction
 TAKE_KEYS_MAX: Final = 1000
 RESERVED: Final = 29
 LIMITS_SET: Final = 30

@@ -55,6 +55,7 @@ from raftkv.wire.commands import (
     TAKE,
     TAKE_KEYS_MAX,
     TXN,
+    TXN_DEPTH_MAX,
     UNCOUNTED,
     WITH_KEYS,
     only_reads,
@@ -71,7 +72,6 @@ _INT64_MAX: Final = 2**63 - 1
 _PUT_FLAGS: Final = PREV_KV | IGNORE_VALUE | IGNORE_LEASE
 _READ_FLAGS: Final = SERIALIZABLE | KEYS_ONLY | COUNT_ONLY
 _RANGE_FLAGS: Final = _READ_FLAGS | UNCOUNTED
-_TXN_DEPTH_MAX: Final = 128
 
 LEASE_TTL_MS_MAX: Final = 9_000_000_000 * 1000  # etcd's bound
 
@@ -401,8 +401,8 @@ class _TxnCheck:
                 f"(txn_operations_max): split it; {how_to_raise('txn_operations_max')}"
             )
         # A raised txn_operations_max must not admit what msgpack cannot put into the log. Apply takes what is there.
-        if depth > _TXN_DEPTH_MAX and isinstance(self.bounds, Limits):
-            raise TooManyOperations(f"transactions can be nested at most {_TXN_DEPTH_MAX} deep")
+        if depth > TXN_DEPTH_MAX and isinstance(self.bounds, Limits):
+            raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
         total = 0
         for compare in compares:
             total += self._usual_compare_bytes(compare) or _compare_bytes(compare, self.bounds)

@@ -29,6 +29,8 @@ def with_subject(error: RaftKVError, command: Sequence[Any], user: str | None) -
     else:
         request = "for this request"
     text = f"user {user!r} has no permission {request}"
+    if _puts_with_lease(command):
+        text += "; a put with a lease also needs the permission to write all other keys of that lease"
     error.args = (text, *error.args[1:])
     return error
 
@@ -39,3 +41,9 @@ def _keys_of(transaction: Sequence[Any]) -> Iterator[bytes]:
     yield from (compare[2] for compare in compares)
     for operation in (*success, *failure):
         yield from _keys_of(operation) if operation[0] == TXN else (operation[2],)
+
+
+def _puts_with_lease(command: Sequence[Any]) -> bool:
+    if command[0] == TXN:
+        return any(map(_puts_with_lease, (*command[3], *command[4])))
+    return bool(command[0] == PUT and command[4])

@@ -11,6 +11,7 @@ from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import Bytes, LeaseId, SortBy, as_bytes
 from raftkv.common.units import Revision
+from raftkv.errors import TooManyOperations
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_LEASE,
@@ -22,6 +23,7 @@ from raftkv.wire.commands import (
     LESS,
     NOT_EQUAL,
     TXN,
+    TXN_DEPTH_MAX,
     Command,
     prefix_range_end,
 )
@@ -225,6 +227,9 @@ class Get(Operation):
 class Range(Operation):
     """An operation of a transaction that reads a range of keys. Its response is a RangeResult.
 
+    Unlike the client's `range`, the response ends after `range_reply_bytes_max`, 4 MiB by default, and then has `more`
+    set. The other operations still run: a Delete of the same range also deletes the keys that were not returned.
+
     Args:
         key: A single key, or the first key of a range.
         range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
@@ -333,13 +338,18 @@ class Txn(Generic[Result_co]):
     @property
     def command(self) -> Command:
         """The transaction as a command of wire/commands.py."""
-        return [
-            TXN,
-            0,
-            [compare.items for compare in self._compares],
-            [list(operation.command) for operation in self._success],
-            [list(operation.command) for operation in self._failure],
-        ]
+        return self._command_at(0)
+
+    def _command_at(self, depth: int) -> Command:
+        # Members check this, too. But Python cannot build or encode a much deeper one, or one that contains itself.
+        if depth > TXN_DEPTH_MAX:
+            raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
+        command: Command = [TXN, 0, [compare.items for compare in self._compares]]
+        for branch in (self._success, self._failure):
+            command.append(
+                [one._command_at(depth + 1) if isinstance(one, Txn) else list(one.command) for one in branch]
+            )
+        return command
 
     def commit(self, *, timeout: float | None = None) -> Result_co:
         """Send the transaction, which the cluster applies atomically.

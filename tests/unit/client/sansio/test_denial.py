@@ -7,6 +7,7 @@ from raftkv.errors import KeyNotFound, PermissionDenied
 from raftkv.wire.commands import GET, GUARDED, LEASES, PUT, TXN, Command
 
 PUT_A: Command = [PUT, 1, b"a\n", b"v", 0, 0]
+LEASED: Command = [PUT, 1, b"b", b"v", 7, 0]
 NESTED = [TXN, 0, [], [[PUT, 0, key, b"", 0, 0] for key in (b"b", b"c", b"d")], []]
 
 
@@ -31,3 +32,8 @@ def test_other_errors_stay_as_they_are():
     for error in (KeyNotFound(), PermissionDenied("this operation requires the role root")):
         before = error.message
         assert with_subject(error, PUT_A, "ann").message == before
+
+
+@pytest.mark.parametrize("command", [LEASED, [TXN, 0, [], [PUT_A], [[TXN, 0, [], [LEASED], []]]]])
+def test_the_other_keys_of_a_lease_are_named_as_a_possible_cause(command):
+    assert with_subject(PermissionDenied(), command, "ann").message.endswith("all other keys of that lease")
