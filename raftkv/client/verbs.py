@@ -66,6 +66,7 @@ from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsuppo
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
+    GUARDED,
     LIMITS,
     LIMITS_SET,
     PREV_KV,
@@ -324,7 +325,7 @@ class AsyncWrites:
         """
         from raftkv.client.sansio.txn import Txn
 
-        return Txn(self._commit)
+        return Txn(self._commit, self._guards)
 
     async def compare_and_set(
         self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
@@ -468,7 +469,8 @@ class AsyncWrites:
     async def _commit(self, command: Command, timeout: float | None) -> TxnResult:
         # A transaction without writes is sent as a read, which needs no log entry, unless it has guards: only a write
         # can be guarded. Most transactions write in their `then` branch, so check that before `as_read` searches all.
-        if not self._guards and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
+        is_guarded = self._guards or command[0] == GUARDED
+        if not is_guarded and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
             command = as_read(command)
         kind = READ if command[0] == READ_TXN else self._write_kind
         if tracing.tracer is None:

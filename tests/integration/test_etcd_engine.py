@@ -151,6 +151,7 @@ def test_guards_and_leases(kv: raftkv.Client) -> None:
         lambda: mine.put("guards/k", "w"),
         lambda: mine.increment("guards/n"),
         lambda: mine.delete("guards/k"),
+        kv.txn().then(mine.txn().then(Put("guards/k", "w"))).commit,
     ):
         with pytest.raises(FencingTokenStale):
             write()

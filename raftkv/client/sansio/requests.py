@@ -55,6 +55,7 @@ from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UN
 
 T = TypeVar("T")
 
+Guard: TypeAlias = tuple[bytes, Revision]  # a key and its create revision
 Bytes: TypeAlias = str | bytes
 """A key or a value. Text is sent as UTF-8."""
 
@@ -238,12 +239,17 @@ def draw() -> float:
     return int.from_bytes(urandom(4), "little") / 2**32
 
 
-def guarded(guards: Sequence[tuple[bytes, Revision]], command: Command) -> Command:
-    """Wrap a write so that it is applied only if each guard key exists with the given create revision."""
-    return [GUARDED, 0, [list(guard) for guard in guards], command]
+def guarded(guards: Sequence[Guard], command: Command) -> Command:
+    """Wrap a write so that it is applied only if each guard key exists with the given create revision.
+
+    A write that is guarded already keeps its guards.
+    """
+    if command[0] == GUARDED:
+        guards, command = [*guards, *map(tuple, command[2])], command[3]
+    return [GUARDED, 0, [list(guard) for guard in dict.fromkeys(guards)], command]
 
 
-def take(guards: Sequence[tuple[bytes, Revision]], prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
+def take(guards: Sequence[Guard], prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
     """Raises InvalidRequest."""
     start, limit, new_prefix = (
         as_bytes(prefix),

@@ -9,7 +9,7 @@ the function that sends a command, and `commit` returns what that function retur
 from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.sansio import requests
-from raftkv.client.sansio.requests import Bytes, LeaseId, SortBy, as_bytes
+from raftkv.client.sansio.requests import Bytes, Guard, LeaseId, SortBy, as_bytes
 from raftkv.common.units import Revision
 from raftkv.errors import TooManyOperations
 from raftkv.wire.commands import (
@@ -283,11 +283,12 @@ class Txn(Generic[Result_co]):
     """A transaction under construction, as `kv.txn()` returns it.
 
     `if_`, `then` and `else_` add to the transaction and can be called repeatedly; `commit` sends it. A transaction can
-    also be an operation of another transaction.
+    also be an operation of another transaction. Its guards then protect the whole outer one, whichever branch runs.
     """
 
-    def __init__(self, submit: Callable[[Command, float | None], Result_co]) -> None:
+    def __init__(self, submit: Callable[[Command, float | None], Result_co], guards: Sequence[Guard] = ()) -> None:
         self._submit = submit
+        self._guards = guards  # `submit` adds them; they are needed here for the case that this one is nested
         self._compares: list[Compare] = []
         self._success: list[BranchItem] = []
         self._failure: list[BranchItem] = []
@@ -338,18 +339,23 @@ class Txn(Generic[Result_co]):
     @property
     def command(self) -> Command:
         """The transaction as a command of wire/commands.py."""
-        return self._command_at(0)
+        return self._command_at(0, [])
 
-    def _command_at(self, depth: int) -> Command:
+    def _command_at(self, depth: int, inner_guards: list[Guard]) -> Command:
+        """Also adds the guards of the nested transactions to `inner_guards`."""
         # Members check this, too. But Python cannot build or encode a much deeper one, or one that contains itself.
         if depth > TXN_DEPTH_MAX:
             raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
-        command: Command = [TXN, 0, [compare.items for compare in self._compares]]
-        for branch in (self._success, self._failure):
-            command.append(
-                [one._command_at(depth + 1) if isinstance(one, Txn) else list(one.command) for one in branch]
-            )
-        return command
+        success: list[Command] = []
+        failure: list[Command] = []
+        for branch, commands in ((self._success, success), (self._failure, failure)):
+            for operation in branch:
+                if isinstance(operation, Txn):
+                    inner_guards += operation._guards
+                    commands.append(operation._command_at(depth + 1, inner_guards))
+                else:
+                    commands.append(list(operation.command))
+        return [TXN, 0, [compare.items for compare in self._compares], success, failure]
 
     def commit(self, *, timeout: float | None = None) -> Result_co:
         """Send the transaction, which the cluster applies atomically.
@@ -364,13 +370,16 @@ class Txn(Generic[Result_co]):
             A TxnResult, or with the asyncio client an awaitable of one.
 
         Raises:
-            DuplicateKey: A branch changes the same key twice.
+            DuplicateKey: A branch changes the same key twice. As in etcd, a delete without an end is not counted.
             TooManyOperations: The transaction exceeds the limit `txn_operations_max`, 128 by default.
             LeaseNotFound: The lease of a Put does not exist.
-            FencingTokenStale: The transaction is guarded, and a guard no longer holds.
+            FencingTokenStale: The transaction or a nested one is guarded, and a guard no longer holds.
+            AnswerDropped: One of the branches has run, but its large answer was lost. Read the keys to learn which.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return self._submit(self.command, timeout)
+        guards: list[Guard] = []
+        command = self._command_at(0, guards)
+        return self._submit(requests.guarded(guards, command) if guards else command, timeout)
 
 
 BranchItem: TypeAlias = Operation | Txn[Any]
