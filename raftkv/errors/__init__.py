@@ -121,9 +121,9 @@ class SessionWindow(RaftKVError):
 
 
 class AnswerDropped(RaftKVError):
-    """The write was already applied, but its answer was too large to keep for a retry.
+    """The write, or one of the branches of the transaction, has run, but its answer was too large to keep for a retry.
 
-    It is raised when the first answer was lost. Do not repeat the write; read the keys if you need the result.
+    It is raised when the first answer was lost. Do not repeat the write; read the keys to learn the result.
     """
 
     code = "answer_dropped"

@@ -163,4 +163,6 @@ async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline,
             # DeadlineExceeded is also how a wait ends whose condition does not hold yet.
             if deadline.log is not None and not isinstance(error, DeadlineExceeded) and not deadline.has_passed:
                 deadline.log.on_failure(error)
+    if lease is not None and not lease.is_own and lease.lost.is_set():
+        lease.check()  # the caller has to learn that its lease has ended, not only that the time is over
     return None
