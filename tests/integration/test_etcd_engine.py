@@ -155,6 +155,11 @@ def test_guards_and_leases(kv: raftkv.Client) -> None:
     ):
         with pytest.raises(FencingTokenStale):
             write()
+    for no_token in (0, None, -1, "5", 2**63):
+        without_lock = kv.guarded("guards/lock", no_token)
+        for write, *arguments in ((without_lock.put, "guards/k", "w"), (without_lock.take, "guards/")):
+            with pytest.raises(raftkv.errors.InvalidRequest):
+                write(*arguments)
     for gone in (kv.lease_keep_alive_once, kv.lease_ttl, kv.lease_revoke):
         with pytest.raises(LeaseNotFound):
             gone(lease.id)

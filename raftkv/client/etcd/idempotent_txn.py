@@ -276,15 +276,17 @@ def _rebuild_answer(request: Request, succeeded: bool, revision: Revision) -> St
 
 def _rebuild_item(branch: Sequence[Command], position: int, command: Command, revision: Revision) -> Steps:
     kind = command[0]
+    # The revision before shows what a write has found, except for what the transaction itself had changed by then.
+    deletes = [earlier for earlier in branch[:position] if earlier[0] == DELETE_RANGE]
     if kind == PUT:
         previous = None
-        if command[5] & PREV_KV:
+        if command[5] & PREV_KV and not any(_covers(delete, command[2]) for delete in deletes):
             response = yield read(rpc.RangeRequest(key=command[2], revision=revision - 1))
             previous = kv_items(response.kvs[0]) if response.kvs else None
         return [PUT, revision, previous]
-    if kind == DELETE_RANGE:
+    if kind == DELETE_RANGE and not any(put[0] == PUT and _covers(command, put[2]) for put in branch[:position]):
         response = yield read(rpc.RangeRequest(key=command[2], range_end=command[3], revision=revision - 1))
-        kvs = [kv_items(kv) for kv in response.kvs]
+        kvs = [kv_items(kv) for kv in response.kvs if not any(_covers(delete, kv.key) for delete in deletes)]
         return [DELETE_RANGE, revision, len(kvs), kvs if command[4] & PREV_KV else []]
     # A read between two writes saw a state that no revision has, so its result cannot be rebuilt.
     before, behind = writes(branch[:position]), writes(branch[position + 1 :])
@@ -294,3 +296,8 @@ def _rebuild_item(branch: Sequence[Command], position: int, command: Command, re
         response = yield read(request)
         return [RANGE, revision, [kv_items(kv) for kv in response.kvs], response.more, response.count]
     raise AnswerDropped("the transaction was applied, but its answer was lost and cannot be told from history")
+
+
+def _covers(delete: Command, key: bytes) -> bool:
+    start, end = delete[2:4]
+    return bool(start <= key and (end == b"\0" or key < end) if end else start == key)

@@ -59,6 +59,9 @@ def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], fl
     inner = command
     if command[0] == GUARDED:
         guards, inner = [(key, revision) for key, revision in command[2]], command[3]
+        # etcd gives a missing key the create revision 0, so a guard with 0 or None would hold without any key.
+        if not all(type(revision) is int and 0 < revision <= _INT64_MAX for _, revision in guards):
+            raise InvalidRequest("a guard must be a key and the revision above 0 that created it")
     if sessions is None:
         return (yield from _execute(None, None, guards, inner, draw))
     for _ in range(SESSIONS_MAX):

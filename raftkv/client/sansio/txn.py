@@ -296,6 +296,9 @@ class Txn(Generic[Result_co]):
     def __repr__(self) -> str:
         return f"<Txn: {len(self._compares)} comparisons, then {self._success}, else {self._failure}>"
 
+    def __copy__(self) -> "Txn[Result_co]":
+        return Txn(self._submit, self._guards).if_(*self._compares).then(*self._success).else_(*self._failure)
+
     def if_(self, *compares: Compare) -> "Txn[Result_co]":
         """Add comparisons, all of which must hold. A transaction without comparisons runs its `then` branch.
 
@@ -370,11 +373,12 @@ class Txn(Generic[Result_co]):
             A TxnResult, or with the asyncio client an awaitable of one.
 
         Raises:
-            DuplicateKey: A branch changes the same key twice. As in etcd, a delete without an end is not counted.
+            DuplicateKey: A branch changes the same key twice. As in etcd, a delete without an end is not counted,
+                nor one in a nested transaction that follows a put in another nested one.
             TooManyOperations: The transaction exceeds the limit `txn_operations_max`, 128 by default.
             LeaseNotFound: The lease of a Put does not exist.
             FencingTokenStale: The transaction or a nested one is guarded, and a guard no longer holds.
-            AnswerDropped: One of the branches has run, but its large answer was lost. Read the keys to learn which.
+            AnswerDropped: One of the branches has run, but its answer was lost. Read the keys to learn which.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         guards: list[Guard] = []

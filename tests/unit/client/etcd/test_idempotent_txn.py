@@ -361,3 +361,18 @@ def test_no_transaction_makes_old_members_panic(session: bool) -> None:
     transactions = [rpc.request for rpc in sent if rpc.path == TXN_PATH]
     assert len(transactions) == 3
     assert not any(map(takes_it_for_a_read, transactions))
+
+
+def test_a_restored_answer_has_no_key_that_an_earlier_operation_has_deleted() -> None:
+    client = quiet()
+    for key in ("z/1", "z/2", "z/3"):
+        client.run(requests.put(key, "x"))
+    deletes = [requests.delete("z/1", b"", False), requests.delete("z/", b"\0", True)]
+    call = client.begin([TXN, 0, [], [*deletes, [PUT, 0, b"z/3", b"new", 0, PREV_KV]], []])
+    lose_answer_once(client, call)
+    first, second, put = finish(client, call)[3]
+    assert (first[2], second[2], [kv[0] for kv in second[3]], put[2]) == (1, 2, [b"z/2", b"z/3"], None)
+
+    call = client.begin([TXN, 0, [], [requests.put("z/4", "x"), deletes[1]], []])
+    lose_answer_once(client, call)
+    assert isinstance(finish(client, call), AnswerDropped)

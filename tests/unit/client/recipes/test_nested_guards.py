@@ -1,5 +1,7 @@
 """The guards of a transaction also hold when it is an operation of another one."""
 
+from copy import copy
+
 import pytest
 
 from raftkv import Get, Put, missing
@@ -55,3 +57,13 @@ async def test_a_guard_that_many_steps_share_counts_once(kv, locks):
     guarded = locks[0].guard().guarded(locks[1].key, locks[1].token)
     await guarded.txn().then(*(guarded.txn().then(Put(f"part/{n}", "1")) for n in range(100))).commit()
     assert await kv.count("part/") == 100
+
+
+async def test_a_copy_has_the_guards_and_its_own_operations(kv, locks):
+    first = locks[0].guard().txn().then(Put("a", "1"))
+    second = copy(first).then(Put("b", "1"))
+    await first.commit()
+    assert await kv.get("b") is None
+    await kv.delete(locks[0].key)
+    with pytest.raises(FencingTokenStale):
+        await kv.txn().then(second).commit()
