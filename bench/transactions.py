@@ -40,6 +40,7 @@ DOCUMENT = b"x" * 500
 PER_TRANSACTION = 64
 PER_NESTED = 4
 SUBMITS = 500
+PASSES = 7
 
 
 class Member:
@@ -91,7 +92,15 @@ def submit(key: bytes) -> list[Any]:
 
 
 def measure() -> dict[str, float]:
-    """Microseconds by row of the table."""
+    """Microseconds by row of the table: the median of several passes, each on a new store.
+
+    One pass takes only tens of milliseconds per row, and the first one mostly measures how the process gets its memory.
+    """
+    passes = [one_pass() for _ in range(PASSES)]
+    return {name: median(each[name] for each in passes) for name in passes[0]}
+
+
+def one_pass() -> dict[str, float]:
     steps = {
         "put of a new key": batches(lambda key: [wire.PUT, 0, key, DOCUMENT, 0, 0]),
         "put over a key": batches(lambda key: [wire.PUT, 0, key, DOCUMENT, 0, 0]),
