@@ -46,10 +46,11 @@ class Program:
 
     NAME = ""
 
-    def __init__(self, cluster, directory):
+    def __init__(self, cluster, directory, home=None):
+        """`home`: the virtual environment, if it is not that of `make test-orchestrators`."""
         self.directory = directory
         self.environment = raftkv_environment({"RAFTKV_ENDPOINTS": cluster.endpoints, "DO_NOT_TRACK": "1"})
-        self.environment["PATH"] = f"{self.home() / 'bin'}{os.pathsep}{os.environ['PATH']}"
+        self.environment["PATH"] = f"{(home or self.home()) / 'bin'}{os.pathsep}{os.environ['PATH']}"
         self._processes = []
 
     @classmethod
