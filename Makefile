@@ -97,13 +97,13 @@ differential-protocols: $(STAMP) ## the same through gRPC and JSON, with watches
 
 FLIPS ?= 1000
 test-damage: $(STAMP) ## bits flip in the files of members under load (FLIPS=1000); an hour
-	FLIPS=$(FLIPS) $(LONG_PYTEST) -rP -n 2 -m long tests/integration/test_flipped_bits.py
+	FLIPS=$(FLIPS) $(LONG_PYTEST) -raP -n 2 -m long tests/integration/test_flipped_bits.py
 
 test-merges: $(STAMP) ## the merge platform of examples/, while schedulers, machines and members fail; ten minutes
 	$(LONG_PYTEST) -m long tests/integration/test_merge_platform.py
 
 test-week: $(STAMP) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes
-	$(LONG_PYTEST) -rP -m long tests/integration/test_week.py
+	$(LONG_PYTEST) -raP -m long tests/integration/test_week.py
 
 TIMES ?= 20
 steady: $(STAMP) ## `test-processes` TIMES=20 times while every core is busy, until it fails; three hours
@@ -142,7 +142,7 @@ test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd, an
 	$(PYTEST) -rs tests/kubernetes
 
 bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## torchft's rate while something fails every 30 s; 20 minutes
-	$(TORCH_PYTEST) -rP tests/pytorch/torchft_rate.py
+	$(TORCH_PYTEST) -raP tests/pytorch/torchft_rate.py
 
 bench: $(STAMP) ## raftkv against etcd on this machine; prints a table after some minutes
 	$(BIN)/python bench/compare.py
@@ -185,6 +185,9 @@ versions: ## constraints.txt, from the newest version of everything; run the tes
 
 ##@ Release
 
+release-check: $(STAMP) ## every long target in turn, then a table; goes on where it was stopped (TARGETS=sim); four hours
+	@$(BIN)/python tools/release_check.py $(TARGETS)
+
 wheel: $(STAMP) ## a compiled wheel in dist/, for this version of Python; needs a C compiler; two minutes
 	@RAFTKV_COMPILE=1 $(BIN)/pip wheel $(PIP_OPTIONS) --no-deps --no-build-isolation --wheel-dir dist .
 	@echo "for $$($(BIN)/python -V): $$(ls -t dist/raftkv-*.whl | head -1)"
@@ -210,6 +213,9 @@ test-lowest: $(STAMP) ## unit tests and adapters with the lowest versions that p
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
 	$(VENV)/lowest/bin/python -m pytest -q -m "not long" $(addprefix tests/unit/,server wire client integrations) \
 		tests/integration/test_celery*.py $(addprefix tests/integration/test_,filelock.py opentelemetry.py)
+
+test-installs: $(STAMP) ## the last commit from a wheel, an archive and a git URL, with each extra alone; twenty minutes
+	$(PYTEST) -o faulthandler_timeout=1500 tests/installs
 
 test-compose: $(STAMP) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
 	$(LONG_PYTEST) tests/e2e
