@@ -2,6 +2,7 @@
 while the leader works.
 """
 
+import gc
 import sys
 from pathlib import Path
 from types import FrameType
@@ -26,11 +27,13 @@ def way_of(call: Callable[[], object]) -> list[Path]:
         if event == "call":
             found.append(Path(frame.f_code.co_filename))
 
+    gc.disable()  # a collection would run the finalizers of what earlier tests have left
     sys.setprofile(note)
     try:
         call()
     finally:
         sys.setprofile(None)
+        gc.enable()
     # With Python 3.14 each lock costs a call.
     return [path for path in found if path.is_absolute() and path != HERE and path.name != "signal_safe_lock.py"]
 
@@ -55,4 +58,4 @@ def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster, 
         ways = [[path.name for path in way_of(step) if "raftkv" in path.parts] for step in (lock.acquire, lock.release)]
         assert len(first.requests) - before == 2
     assert sum(map(len, ways)) <= 220, ways
-    assert max(len({*way}) for way in ways) <= 18, ways
+    assert max(len({*way}) for way in ways) <= 18, " ".join(sorted({*ways[0], *ways[1]}))
