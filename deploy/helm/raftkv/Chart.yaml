@@ -2,5 +2,5 @@ apiVersion: v2
 name: raftkv
 description: A cluster of raftkv, a Raft consensus key-value store
 type: application
-version: 0.3.4
-appVersion: "0.3.4"
+version: 0.4.0
+appVersion: "0.4.0"
