@@ -396,7 +396,8 @@ class ReplicaLoop:
 
     def _on_leader_change(self, change: RoleChange) -> None:
         leader = self._service.leader_hint()
-        self._counters.leader_changes += 1 if change.leader != NO_NODE else 0
+        if change.leader != NO_NODE and not change.keeps_leader:
+            self._counters.leader_changes += 1
         log.info(
             "now %s in term %d, leader %s",
             change.role,

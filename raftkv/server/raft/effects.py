@@ -57,6 +57,7 @@ class RoleChange:
     role: str  # follower, pre_candidate, candidate, leader, learner
     term: Term
     leader: NodeId
+    keeps_leader: bool = False  # the same leader in the same term, as when a learner is promoted
 
 
 @dataclass(slots=True)

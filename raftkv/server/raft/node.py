@@ -264,8 +264,9 @@ class Raft(State):
         self._seen = (self.role, self.term, self.leader, self.configuration)
         shown = (self.shown_role, self.term, self.leader)
         if shown != self._shown:
+            keeps_leader = self.leader != NO_NODE and shown[1:] == self._shown[1:]
             self._shown = shown
-            effects.role_change = RoleChange(*shown)
+            effects.role_change = RoleChange(self.shown_role, self.term, self.leader, keeps_leader)
             self.trace(
                 "%(role)s in term %(term)d: vote %(vote)s, last entry %(end)s, commit index %(commit)d, "
                 "voters %(voters)s",

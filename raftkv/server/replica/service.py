@@ -630,7 +630,8 @@ class Service:
             self._proposed_writes.fail_all(lost)
             self._write_queue.refuse_all(error)
             self._reconfiguration.on_leadership_lost()
-        self._forwarding.on_leader_change(self.now_ms + self._raft.election_timeout_ms // OLD_LEADER_GRACE_DIVISOR)
+        if not change.keeps_leader:
+            self._forwarding.on_leader_change(self.now_ms + self._raft.election_timeout_ms // OLD_LEADER_GRACE_DIVISOR)
         self._system_proposals.on_leader_change()
         self.on_leader_change(change)
 

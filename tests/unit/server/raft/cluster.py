@@ -120,6 +120,7 @@ class Node:
         self.reads: list[ReadReady] = []
         self.reads_failed: list[int] = []
         self.roles: list[tuple[str, int, int]] = []
+        self.roles_under_same_leader: list[str] = []
         self.snapshot: tuple[SnapshotMeta, bytes] | None = None
         self.incoming: tuple[int, bytearray] = (0, bytearray())
         self.snapshots_made = 0
@@ -161,6 +162,8 @@ class Node:
         if effects.role_change is not None:
             change = effects.role_change
             self.roles.append((change.role, change.term, change.leader))
+            if change.keeps_leader:
+                self.roles_under_same_leader.append(change.role)
             if change.role == "leader":
                 self.cluster.check_elected(self)
         self.cluster.note(self, effects)

@@ -128,6 +128,20 @@ def test_a_learner_that_lags_is_refused_with_figures() -> None:
     assert cluster[1].configuration.voters == ids(1, 2, 3, 4)
 
 
+def test_to_gain_or_lose_the_vote_is_no_change_of_leader():
+    cluster = leading()
+    cluster[1].propose_change(Change(promote=ids(4)))
+    cluster.settle()
+    cluster.crash(1)
+    cluster.tick(4 * TIMEOUT)
+    assert cluster[4].term > 1
+    assert {number: node.roles_under_same_leader for number, node in cluster.nodes.items()} == {
+        **{number: [] for number in (1, 2, 3)},
+        4: ["learner", "follower"],
+        5: ["learner"],
+    }
+
+
 def test_a_learner_with_a_bad_disk_gets_no_vote():
     """It answers, and has the log: found by the simulator, where its vote was then the one that a majority lacked."""
     cluster = leading()

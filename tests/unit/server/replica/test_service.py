@@ -19,7 +19,7 @@ from raftkv.errors import (
 )
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.replica.service import OLD_LEADER_GRACE_DIVISOR, SWEEP_INTERVAL_MS
-from raftkv.wire.commands import CREATE_CLUSTER, EXPIRE_SESSIONS, FAILED, PUBLISH_MEMBER, decode_batch, failure
+from raftkv.wire.commands import CREATE_CLUSTER, EXPIRE_SESSIONS, FAILED, OK, PUBLISH_MEMBER, decode_batch, failure
 from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.settings import Settings
 from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
@@ -261,6 +261,16 @@ def test_a_forward_whose_leader_changes_has_an_unknown_outcome() -> None:
     assert [type(error) for error in sink.errors] == [OutcomeUnknown]
     bench.service.on_forward_answer(bench.forwarder.forwarded[0][0], b"")
     assert bench.service.is_idle
+
+
+def test_a_forward_outlasts_the_promotion_of_the_member_that_sent_it():
+    bench, sink = Bench(), ResponseRecorder()
+    bench.follow(2)
+    bench.service.forward(put_group(sink, "k"))
+    bench.service.on_role_change(RoleChange("follower", 2, 2, keeps_leader=True))
+    bench.service.tick(now_ms=bench.raft.election_timeout_ms)
+    bench.service.on_forward_answer(bench.forwarder.forwarded[0][0], msgpack.packb([OK, [[0, 2, None]]]))
+    assert (sink.answers, sink.errors) == ([[[0, 2, None]]], [])
 
 
 def test_a_forward_ends_when_the_connection_to_the_leader_breaks():
