@@ -130,7 +130,7 @@ def listen_for_clients(layout: Layout) -> dict[str, socket.socket]:
     """
     listening: dict[str, socket.socket] = {}
     for place in layout.places:
-        for role, endpoint in (("peer", place.peer), ("client", place.client)):
+        for role, endpoint in (("client", place.client), ("peer", place.peer)):
             try:
                 listening[role + place.name] = socket.create_server(split_address(endpoint), backlog=BACKLOG)
             except OSError as error:
@@ -138,11 +138,12 @@ def listen_for_clients(layout: Layout) -> dict[str, socket.socket]:
                     opened.close()
                 text = (os.strerror(error.errno) if error.errno else str(error)).lower()
                 is_known = (layout.directory / LAYOUT_FILE).exists()
-                advice = (
-                    "does this cluster run already?"
-                    if is_known
-                    else "use the cluster that runs there, or choose another --port"
-                )
+                if is_known:
+                    advice = "does this cluster run already?"
+                elif role == "client":
+                    advice = f"if a cluster runs there, use it with --endpoints {endpoint}; or choose another --port"
+                else:
+                    advice = "choose another --port"
                 raise Failed(f"{endpoint}, the {role} port of {place.name}: {text}; {advice}") from None
         listening.pop("peer" + place.name).close()
     return {place.name: listening["client" + place.name] for place in layout.places}

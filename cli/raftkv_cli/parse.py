@@ -20,7 +20,7 @@ OUTPUT = Option(
 GLOBAL_OPTIONS = (
     Option(
         "--endpoints",
-        f"client addresses of members; one is enough (RAFTKV_ENDPOINTS, default {DEFAULT_ENDPOINTS})",
+        f"client addresses of members; one must be up (RAFTKV_ENDPOINTS, default {DEFAULT_ENDPOINTS})",
         "HOST:PORT,...",
         if_repeated="last counts",  # the addresses of two clusters must not be mixed
     ),

@@ -5,6 +5,8 @@ log is printed and the other members continue, as in production.
 """
 
 import os
+import shlex
+import shutil
 import signal
 import sys
 import tempfile
@@ -41,12 +43,10 @@ def run(call: Call) -> int:
         text = call.text("--data-dir")
         if "--data-dir" in call.options and not text:
             raise UsageError("--data-dir is empty")
-        if text:
-            directory = Path(text).absolute()
-        else:
-            directory = Path(
-                stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-dev-", ignore_cleanup_errors=True))
-            )
+        directory = Path(text or tempfile.mkdtemp(prefix="raftkv-dev-")).absolute()
+        deletion = stack.enter_context(ExitStack())
+        if not text:
+            deletion.callback(shutil.rmtree, directory, ignore_errors=True)
         layout = choose_layout(call, directory)
         require_server("raftkv dev")
         inbox = stack.enter_context(
@@ -55,7 +55,12 @@ def run(call: Call) -> int:
         cluster = stack.enter_context(LocalCluster(layout, verbose=call.flag("--verbose")))
         cluster.start()
         announce(cluster)
-        return watch(cluster, inbox)
+        if watch(cluster, inbox, is_temporary=not text):
+            return exit_codes.OK
+        deletion.pop_all()  # the logs say why the members have ended, and the user did not ask to drop the data
+        raise Failed(
+            f"all members have ended; to start them again: raftkv dev --data-dir {shlex.quote(str(directory))}"
+        )
 
 
 def choose_layout(call: Call, directory: Path) -> Layout:
@@ -102,10 +107,19 @@ def announce_member(member: MemberProcess) -> None:
     print_line(f"{place.name} pid={member.pid} client={place.client} peer={place.peer}")
 
 
-def watch(cluster: LocalCluster, inbox: SignalInbox) -> int:
+def explain(cluster: LocalCluster, is_temporary: bool) -> None:
+    """Lines for people. Programs expect just the member lines and `ready`."""
+    clients = [member.place.client for member in cluster.members.values()]
+    print_line(f"console: http://{clients[0]}")
+    print_line(f"clients: export RAFTKV_ENDPOINTS={','.join(clients)}")
+    if is_temporary:
+        print_line("data: deleted at Ctrl-C; --data-dir DIR keeps it")
+
+
+def watch(cluster: LocalCluster, inbox: SignalInbox, is_temporary: bool) -> bool:
     """Prints `ready`, then reports members that end by themselves.
 
-    Returns after a stop signal. Raises Failed when no member is left.
+    Returns True after a stop signal, and False when no member is left. Raises Failed if the cluster does not start.
     """
     stop_signals = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
     interrupted = start_again = False
@@ -119,28 +133,28 @@ def watch(cluster: LocalCluster, inbox: SignalInbox) -> int:
 
     if not cluster.wait_ready(READY_SECONDS_MAX, pause):
         if interrupted:
-            return exit_codes.OK
+            return True
         crashed = cluster.take_deaths()
         for member in crashed:
             report_exit(member)
         reason = "a member ended" if crashed else f"not ready after {READY_SECONDS_MAX:g} s: {not_ready_text(cluster)}"
         raise Failed(f"the cluster did not start: {reason}")
-    if is_interactive():  # only for people: programs expect just the member lines and `ready`
-        print_line(f"console: http://{next(iter(cluster.members.values())).place.client}")
+    if is_interactive():
+        explain(cluster, is_temporary)
     print_line("ready")
     while not pause(1.0):
         crashed = cluster.take_deaths()
         for member in crashed:
             report_exit(member)
-        if crashed:
-            sys.stderr.write(f"To start it again: kill -USR1 {os.getpid()}\n")
-            sys.stderr.flush()
         if start_again:
             for name in [name for name, member in cluster.members.items() if not member.running]:
                 announce_member(cluster.start_member(name))
         if not any(member.running for member in cluster.members.values()):
-            raise Failed("all members have ended")
-    return exit_codes.OK
+            return False
+        if crashed:
+            sys.stderr.write(f"To start it again: kill -USR1 {os.getpid()}\n")
+            sys.stderr.flush()
+    return True
 
 
 def not_ready_text(cluster: LocalCluster) -> str:
@@ -184,7 +198,7 @@ VERB = Verb(
             "PORT",
             convert=integer_at_least(0, LAST_PORT),
         ),
-        Option("--data-dir", "directory for data and logs (default: a temporary one, deleted at the end)", "DIR"),
+        Option("--data-dir", "directory for data and logs (default: a temporary one, deleted at Ctrl-C)", "DIR"),
         Option("--cluster-name", f"name of the cluster (default {DEFAULT_CLUSTER_NAME})", "NAME", convert=cluster_name),
         Option("--verbose", "print the members' logs here instead of writing them to DIR/nX/log"),
     ),

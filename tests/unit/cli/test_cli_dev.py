@@ -1,6 +1,7 @@
 """`raftkv dev` from start to end in this process, with stand-ins for the members."""
 
 import os
+import re
 import signal
 
 import pytest
@@ -100,9 +101,24 @@ def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
     assert stderr.endswith("raftkv dev: the cluster did not start: a member ended\n")
 
 
-def test_it_ends_when_no_member_is_running(cli, when_ready):
+def test_it_ends_when_no_member_is_running_and_keeps_the_data(cli, when_ready, monkeypatch, tmp_path):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     when_ready(signal.SIGKILL, "n1")
     code, stdout, stderr = cli("dev", "--port", "0", "--nodes", "1")
     assert code == 1
     assert stdout.decode().splitlines()[-1] == "ready"
-    assert stderr.endswith("raftkv dev: all members have ended\n")
+    (directory,) = tmp_path.iterdir()
+    assert (directory / "n1" / "log").exists()
+    assert stderr.endswith(f"all members have ended; to start them again: raftkv dev --data-dir {directory}\n")
+    assert "kill -USR1" not in stderr
+
+
+@pytest.mark.parametrize("is_temporary", [True, False])
+def test_a_terminal_shows_the_endpoints_and_whether_the_data_stays(
+    cli, when_ready, monkeypatch, tmp_path, is_temporary
+):
+    monkeypatch.setattr(dev, "is_interactive", lambda: True)
+    when_ready(signal.SIGINT)
+    lines = cli("dev", "--port", "0", *(() if is_temporary else ("--data-dir", str(tmp_path)))).stdout.decode()
+    assert f"export RAFTKV_ENDPOINTS={','.join(re.findall('client=([^ ]+)', lines))}\n" in lines
+    assert ("data: deleted at Ctrl-C" in lines) == is_temporary
