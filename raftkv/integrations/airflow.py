@@ -16,8 +16,10 @@ from time import monotonic
 from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.pool import AsyncPool
 from raftkv.errors import InvalidRequest, LockLost, MissingExtra, NotAcquired, RaftKVError
 from raftkv.integrations.waiting import new_request_id, report
 
@@ -47,6 +49,13 @@ class _GrantLost(SystemExit):
     """Stops a task. `except Exception` does not catch it, and an event loop passes it on from any callback."""
 
 
+class _PoolThatKeepsRequests(AsyncPool):
+    """A triggerer that stops cancels its triggers, and the next one must find their requests at their places."""
+
+    async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
+        """Leave the request to its lease, and to `GrantTrigger.on_kill`."""
+
+
 class GrantTrigger(BaseTrigger):
     """The trigger in which a deferred task waits for its grant. `PoolMixin` creates it.
 
@@ -71,33 +80,28 @@ class GrantTrigger(BaseTrigger):
     async def run(self) -> AsyncIterator[TriggerEvent]:
         event = {}
         earliest_at = monotonic() + DEFERRED_S_MIN
-        tasks: list[asyncio.Task[Any]] = []
         try:
             async with raftkv.connect() as kv:
                 # The worker has already reached the cluster. So a new triggerer treats a failure to connect as an
                 # outage, and waits.
                 kv._kv_engine.cluster_view.was_reached = True
-                request_id = self.arguments["request_id"]
-                tasks.append(asyncio.create_task(report(kv, self.pool, request_id, self.log.info)))
-                wait = partial(self._wait, kv, tasks, earliest_at)
-                await through_outages(kv, Deadline(None), f"a grant of pool {self.pool!r}", wait)
+                reporter = asyncio.create_task(report(kv, self.pool, self.arguments["request_id"], self.log.info))
+                try:
+                    wait = partial(self._wait, kv, earliest_at)
+                    await through_outages(kv, Deadline(None), f"a grant of pool {self.pool!r}", wait)
+                finally:
+                    reporter.cancel()
+                    await asyncio.wait([reporter])
         except RaftKVError as error:
             event["error"] = str(error)
-        finally:
-            # A cancelled `acquire` withdraws its request, but the next triggerer must find the request at its place in
-            # the queue. So `acquire` is cancelled only after the client is closed.
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
         await asyncio.sleep(earliest_at - monotonic())
         yield TriggerEvent(event)
 
-    async def _wait(self, kv: raftkv.AsyncClient, tasks: list[asyncio.Task[Any]], earliest_at: float) -> None:
+    async def _wait(self, kv: raftkv.AsyncClient, earliest_at: float) -> None:
         while True:
             with suppress(LockLost):  # `acquire` cannot replace this lease, whose id the worker has to know
                 async with kv.lease(self.ttl, shared_id=self.lease_id) as lease:
-                    tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
-                    await asyncio.shield(tasks[-1])
+                    await _PoolThatKeepsRequests(kv, self.pool).acquire(**self.arguments, lease=lease)
                     await asyncio.sleep(earliest_at - monotonic())  # inside the block, so that the lease is renewed
                     return
 

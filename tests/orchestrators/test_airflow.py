@@ -13,6 +13,13 @@ from .programs import HERE, kill, wait_until, waiter
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
+@pytest.fixture(autouse=True)
+def free_slot(kv, name):
+    """The task of a test that has failed must not keep Airflow's only slot from the later tests."""
+    yield
+    kv.put(f"{name}/end", "")
+
+
 def pid_of_task(kv, name, run):
     return int(wait_until(lambda: kv.get(f"{name}/pid"), "the task to begin", run.log))
 
@@ -48,6 +55,13 @@ def test_it_waits_without_a_slot_and_keeps_its_place_when_triggerers_and_the_lea
     kv.put(f"{name}/end", "")
     run.wait("success")
     assert run.result("hold") == request.id and pool.queue() == []
+
+
+def test_a_cancelled_trigger_leaves_its_request_in_the_queue(airflow, pool, name):
+    with pool.acquire({"gpu": 1}, ttl=60):
+        output = airflow.run("python", HERE / "scripts" / "airflow_trigger.py", name)
+        assert output.count("waiting: ['waiter']") == 2, output
+        pool.release("waiter")
 
 
 def test_a_grant_that_no_worker_takes_ends_and_the_task_waits_again(airflow, kv, pool, name):
