@@ -248,6 +248,7 @@ class _Bounds:
         for line in self._lines:
             machines, grants = line.machines, list(_grants(line))
             waiting = [self._requests.waiting[number] for number in numbers(rivals & line.order.all)]
+            waiting.sort(key=lambda one: one.id)  # the numbers differ between members, and the answer must not
             by_machines: dict[Bits, list[Request]] = {}  # a pool without machines has one entry, for 0
             for one in waiting:
                 by_machines.setdefault(machines.large_enough(one.demand[line.name], one.avoid), []).append(one)
