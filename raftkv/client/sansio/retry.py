@@ -230,7 +230,8 @@ def _without_numbers(text: str) -> str:
     For "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)", that is "wrong version number".
     """
     words = text.rpartition("] ")[2].partition(" (_ssl.c")[0]
-    return "connection closed during the handshake" if words.lower().startswith("eof occurred") else words
+    # The words for a closed connection differ between versions of Python and of OpenSSL.
+    return "connection closed during the handshake" if "eof" in words.lower() else words
 
 
 ATTEMPT_TIMEOUT_S_MAX: Final = 1.0

@@ -2,6 +2,7 @@
 session.
 """
 
+import ssl
 from typing import Any
 
 import pytest
@@ -447,3 +448,15 @@ def test_a_call_with_its_own_timeout_does_not_wait_for_the_first_leader():
     call.on_connected(100.1)
     call.on_refused(100.2, NO_FIRST_LEADER)
     assert call.deadline == DEADLINE
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ssl.SSLEOFError(8, "EOF occurred in violation of protocol (_ssl.c:1006)"),
+        ssl.SSLZeroReturnError(6, "TLS/SSL connection has been closed (EOF) (_ssl.c:992)"),
+        ssl.SSLError(1, "[SSL: UNEXPECTED_EOF_WHILE_READING] unexpected eof while reading (_ssl.c:992)"),
+    ],
+)
+def test_a_closed_handshake_has_one_message_with_every_openssl(error):
+    assert connect_error(error).message == "no TLS: connection closed during the handshake"
