@@ -213,6 +213,7 @@ def test_a_retry_gets_its_first_answer_at_the_quota():
     assert again == first
 
 
+@pytest.mark.plain_build
 @pytest.mark.parametrize("seed", range(3))
 def test_existing_keys_are_counted_in_steps_while_they_change(monkeypatch, seed):
     monkeypatch.setattr(quotas, "KEYS_PER_STEP", 4)

@@ -11,6 +11,8 @@ from .hosts import Job
 
 QUICK = Fault("answer lost", LONG_S)
 ALL = [fault for fault in FAULTS if not fault.cancels] + [Fault("request lost", 45), Fault("cluster away", 45)]
+LEFT_OUT = ["not needed", "error: run 'job' has ended without this node: all nodes have finished"]
+"""How a host ends that is back during the last round, and after it."""
 
 
 async def start_two(world, job, is_first):
@@ -48,8 +50,14 @@ def test_a_job_grows_restarts_and_finishes(monkeypatch, fault, is_first):
             await asyncio.sleep(max(world.ends_at - world.now, 0) + 12)
             await job.group_of(a, b, c)
         a.exit_code = b.exit_code = c.exit_code = 0
-        job.is_done = True
-        assert await job.ends(a, b, c, seconds=90) == ["success"] * 3
+        job.is_done, had_fault = True, world.ends_at is not None
+        results = await job.ends(a, b, c, seconds=90)
+        if not had_fault and fault.kind == "request lost" and fault.ends_leases:
+            # The host was lost before it could report its success. The others may then finish in a round of their own.
+            victim = a if is_first else b
+            expected = ["success"] if victim.groups[-1] == c.groups[-1] else LEFT_OUT
+            assert results.pop(job.hosts.index(victim)) in expected
+        assert set(results) == {"success"}
         await world.settle()
         if await job.kv.get("rdzv-state/job"):
             assert (await job.shown()).state == "ended"
