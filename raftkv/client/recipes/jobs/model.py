@@ -12,6 +12,7 @@ import json
 import re
 from copy import copy
 from dataclasses import MISSING, dataclass, field, fields, make_dataclass, replace
+from itertools import dropwhile
 from operator import attrgetter
 from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
 
@@ -362,7 +363,7 @@ class Job:
 
     def has_entry(self, entry: Mapping[str, Any]) -> bool:
         """Whether the history has this entry, with or without a user."""
-        return any({**line, "user": ""} == {**entry, "user": ""} for line in self.history)
+        return bool(entries_from(self.history, entry))
 
     def submitted(self, who: str) -> "Job":
         """The new job with the first entry of its history."""
@@ -547,6 +548,11 @@ def _is_submission(line: Mapping[str, Any]) -> bool:
     The first entry need not be the submission: clients up to version 0.3.1 cut it off a long history.
     """
     return line.get("state") == SUBMITTED and not line.get("attempt") and "note" not in line
+
+
+def entries_from(history: list[dict[str, Any]], entry: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """This entry, with or without a user, and all later ones. Empty if the history does not have it."""
+    return list(dropwhile(lambda line: {**line, "user": ""} != {**entry, "user": ""}, history))
 
 
 def cut_history(history: list[dict[str, Any]], entries_max: int) -> list[dict[str, Any]]:

@@ -248,11 +248,11 @@ class Reporter:
         if job is None:
             return unanswered[-1]  # only a job that has ended is removed, so nothing is left to report
         for changed in unanswered:
-            if changed.state != RUNNING:
-                if job.has_entry(changed.history[-1]):  # the entry has the worker, the time and the attempt
-                    return job
+            since = job_model.entries_from(job.history, changed.history[-1])  # it has the worker, time and attempt
             # A worker that completes only its own part adds no history entry. But if its claim had ended in any other
-            # way, the attempt would have failed.
-            elif job.attempt == changed.attempt and job.state in (RUNNING, SUCCEEDED):
+            # way, the attempt would have ended. The attempt's number does not show that, because a job that is given
+            # back gets the same number again.
+            is_same_attempt = all(line["state"] in (RUNNING, SUCCEEDED) for line in since)
+            if since and (changed.state != RUNNING or is_same_attempt):
                 return job
         return None

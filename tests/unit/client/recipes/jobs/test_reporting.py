@@ -80,6 +80,29 @@ async def test_an_unanswered_report_of_one_of_several_workers(cluster, kv):
     assert (await second.complete()).state == "succeeded"
 
 
+async def test_an_unanswered_report_does_not_take_the_success_of_a_later_attempt_for_its_own(cluster, kv):
+    """A job that is given back gets the same number for its next attempt."""
+    await kv.jobs("x").submit("x", job_id="a", workers=2)
+    others = [cluster.connect().jobs("x") for _ in range(2)]
+    late, returning = await asyncio.gather(kv.jobs("x", ttl=300).claim(60), others[0].claim(60))
+    lost = []
+
+    async def lose_the_answer(command, send):
+        if lost or "done" not in repr(command):
+            return await send()
+        lost.append(await send())
+        await returning.nack()
+        for claim in await asyncio.gather(*(jobs.claim(60) for jobs in others)):
+            assert claim.job.attempt == late.job.attempt
+            await claim.complete("of the next attempt")
+        raise OutcomeUnknown
+
+    intercept(kv, lose_the_answer)
+    with pytest.raises(FencingTokenStale):
+        await late.complete("done")
+    assert (await others[0].show("a")).result == "of the next attempt"
+
+
 async def test_an_unanswered_report_is_not_mistaken_for_a_cancellation(cluster, kv, jobs):
     await jobs.submit("x", job_id="a")
     claim = await jobs.claim(0)
