@@ -5,6 +5,9 @@ A history is linearizable if each of its keys is (Herlihy and Wing), so it is sp
 it takes any operation that began before the first completed one that is not taken yet, continues from the state after
 it, and turns back when none fits. It never visits a configuration (set of taken operations, state) twice (Lowe 2017).
 
+An operation that only observes is taken as soon as it fits, and no other one is tried in its place: it can be moved to
+the front of any order. Otherwise each subset of concurrent reads would be a configuration.
+
 An open operation (info) may take effect at any time after its beginning, or never. To keep the number of configurations
 small:
 - the search ends when all completed operations are taken;
@@ -18,7 +21,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Final, Hashable, Iterable, Sequence
+from typing import Any, Final, Hashable, Iterable, Iterator, Sequence
 
 from raftkv_jepsen.checkers.models import READ, Model
 from raftkv_jepsen.checkers.verdict import Verdict
@@ -66,6 +69,7 @@ class _Search:
     def __init__(self, operations: Sequence[Operation], model: Model, configurations_max: int, ends_s: float) -> None:
         self._step = model.step
         self._effect = model.effect
+        self._only_observes = model.only_observes
         self._state: Any = model.initial
         self._bound = configurations_max
         self._ends_s = ends_s
@@ -119,10 +123,14 @@ class _Search:
         cache: set[tuple[int, Any]] = set()
         entry, position = self._head.next, -1
         while self._head.next is not None:
-            found = self._next_completed(entry, cache) if position < 0 else None
-            if found is None:
-                position = self._next_open(max(position, 0), cache)
-            if found is not None or position >= 0:
+            if (observer := self._observer()) is not None:
+                goes_on = (self._taken | observer.bit, self._state) not in cache
+                if goes_on:
+                    self._next_completed(observer, cache)
+            else:
+                goes_on = position < 0 and self._next_completed(entry, cache) is not None
+                goes_on = goes_on or self._next_open(max(position, 0), cache) >= 0
+            if goes_on:
                 entry, position = self._head.next, -1
                 if len(cache) >= self._bound or (len(cache) & 0xFFF == 0 and monotonic() > self._ends_s):
                     return Analysis(None, len(cache), self._best, self._best_blocked)
@@ -135,22 +143,29 @@ class _Search:
 
     def _next_completed(self, entry: _Entry | None, cache: set[tuple[int, Any]]) -> _Entry | None:
         """Takes the first call from `entry` on that fits; None when a return comes first."""
+        for call, after in self._fitting(entry):
+            if (self._taken | call.bit, after) not in cache:
+                self._stack.append((call, -1, self._state, self._taken, self._before_open))
+                self._taken, self._state, self._before_open = self._taken | call.bit, after, _NOT_AFTER_OPEN
+                cache.add((self._taken, after))
+                _lift(call)
+                return call
+        return None
+
+    def _fitting(self, entry: _Entry | None) -> Iterator[tuple[_Entry, Any]]:
+        """The calls from `entry` up to the first return that fit, each with the state after it."""
         step, state, before_open = self._step, self._state, self._before_open
         while entry is not None and entry.match is not None:
             assert entry.operation is not None, "only the head has none"
             fits, after = step(state, entry.operation)
-            if fits and before_open is not _NOT_AFTER_OPEN:
-                fits = step(before_open, entry.operation) != (True, after)
-            if fits:
-                taken = self._taken | entry.bit
-                if (taken, after) not in cache:
-                    cache.add((taken, after))
-                    self._stack.append((entry, -1, state, self._taken, before_open))
-                    self._taken, self._state, self._before_open = taken, after, _NOT_AFTER_OPEN
-                    _lift(entry)
-                    return entry
+            if fits and (before_open is _NOT_AFTER_OPEN or step(before_open, entry.operation) != (True, after)):
+                yield entry, after
             entry = entry.next
-        return None
+
+    def _observer(self) -> _Entry | None:
+        """The first call that fits and only observes."""
+        calls = (call for call, _ in self._fitting(self._head.next))
+        return next((call for call in calls if call.operation and self._only_observes(call.operation)), None)
 
     def _next_open(self, position: int, cache: set[tuple[int, Any]]) -> int:
         """Takes the first open operation from `position` on that changes something; -1 when there is none."""

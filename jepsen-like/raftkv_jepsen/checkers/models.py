@@ -28,6 +28,8 @@ class Model(NamedTuple):
     prepare: "Callable[[Sequence[Operation]], Model] | None" = None
     effect: Callable[[Operation], Hashable] = lambda operation: f"{operation.function} {operation.argument!r}"
     """Open operations of equal effect are interchangeable."""
+    only_observes: Callable[[Operation], bool] = lambda operation: operation.function == READ
+    """Whether a completed operation changes no state in which it could have had its result."""
 
 
 def _register(state: Any, operation: Operation) -> tuple[bool, Any]:
@@ -124,8 +126,12 @@ def _barrier(closed: Any, operation: Operation) -> tuple[bool, Any]:
     return not done or operation.result == closed, closed
 
 
+def _only_observes_barrier(operation: Operation) -> bool:
+    return operation.function in (READ, WAIT) or not operation.result
+
+
 REGISTER: Final = Model("register", None, _register)
 COUNTER: Final = Model("counter", 0, _counter)
 APPENDS: Final = Model("appends", (), _appends, _prepare_appends)
-BARRIER: Final = Model("gate", False, _barrier)
+BARRIER: Final = Model("gate", False, _barrier, only_observes=_only_observes_barrier)
 TRANSACTIONS: Final = Model("transactions", (), _transactions)

@@ -18,7 +18,8 @@ ENDED: Final = {ACKNOWLEDGE: "acknowledged", CANCEL: "cancelled"}
 def check_queue(operations: Iterable[Operation]) -> Verdict:
     """Every value is put once. Lost items are reported only if the queue was emptied at the end.
 
-    An acknowledgement that is answered without a result has left the item to its other workers.
+    The result of an acknowledgement names the attempt that has ended the item. Without a result, it has left the item
+    to its other workers. Several workers of one attempt can learn of its end, if they had to repeat their requests.
     """
     verdict = Verdict("queue")
     puts: dict[str, Operation] = {}
@@ -48,7 +49,7 @@ def check_queue(operations: Iterable[Operation]) -> Verdict:
             verdict.fail(f"{value} was claimed twice under one token: {tokens}", taken)
     for value, ends in done.items():
         sure = [end for end in ends if end.outcome == OK]
-        if len(sure) > 1:
+        if len({end.result for end in sure}) > 1:
             verdict.fail(f"{value} was acknowledged {len(sure)} times", [*claims.get(value, []), *sure])
         for end in sure:
             check_after_end(verdict, value, end, claims, written)

@@ -41,6 +41,13 @@ def value_of(claim: Claim) -> str:
     return claim.value.decode() if isinstance(claim, AsyncClaim) else claim.id
 
 
+def attempt_of(claim: Claim) -> float:
+    """What all claims of one attempt have in common, and no other claim of the item."""
+    if isinstance(claim, AsyncClaim) or claim.job.workers == 1:
+        return claim.token
+    return float(claim.job.history[-1]["when"])
+
+
 async def is_empty(queue: Queue) -> bool:
     """Whether no item is left, claimed or not. Raises RaftKVError."""
     if isinstance(queue, AsyncQueue):
@@ -132,8 +139,9 @@ class Queues(Workload):
     async def _acknowledge(self, process: int, claim: Claim) -> None:
         operation = Operation(process, ACKNOWLEDGE, self.key, value_of(claim))
         call: Awaitable[Job | None] = claim.ack() if isinstance(claim, AsyncClaim) else claim.complete("done")
+        attempt = attempt_of(claim)
         await self.context.recorder.perform(
-            operation, call, result=lambda job: claim.token if job is None or job.has_ended else None
+            operation, call, result=lambda job: attempt if job is None or job.has_ended else None
         )
         self._waiting -= operation.result is not None
         if operation.outcome != OK:
