@@ -101,7 +101,6 @@ class ObservedMember:
         "durable_vote",
         "is_leader",
         "lost",
-        "lost_entries",
         "met_damage",
         "name",
         "node_id",
@@ -109,6 +108,7 @@ class ObservedMember:
         "pending_votes",
         "saved_term",
         "term",
+        "waits_for_others",
         "written",
     )
 
@@ -125,7 +125,7 @@ class ObservedMember:
         self.configurations: list[tuple[Index, Configuration]] = []
         self.configuration: Configuration | None = None  # seen last
         self.lost: list[LogCopy] = []  # what it held before each damage of its log
-        self.met_damage = self.lost_entries = False  # at its last start
+        self.met_damage = self.waits_for_others = False  # at its last start
         self.term: Term = 0
         self.is_leader = False
         self.commit: Index = 0
@@ -225,8 +225,8 @@ class Checks:
         """A member comes back: with all that its disk had reported, and perhaps with what it had not."""
         observed.met_damage = recovered.damage is not None
         # With the mark of an earlier start, it may have met damage that took nothing more.
-        observed.lost_entries = observed.met_damage and recovered.lacks_before > observed.saved_term
-        if observed.lost_entries:
+        lost_entries = observed.met_damage and recovered.lacks_before > observed.saved_term
+        if lost_entries:
             self._on_damaged(observed, recovered)
         elif not self._survived(observed, recovered):
             last = recovered.log_start_index + len(recovered.entries)
@@ -239,6 +239,9 @@ class Checks:
             (save.hard_state.term, save.hard_state.vote) for save in observed.pending if save.hard_state
         }
         observed.pending.clear()
+        # A save that was not reported can have reached the disk. Then the member had already heard of the others.
+        has_begun_to_save = any(term >= recovered.lacks_before for term, _ in observed.pending_votes)
+        observed.waits_for_others = lost_entries and not has_begun_to_save
         observed.durable_term, observed.durable_vote = recovered.hard_state.term, recovered.hard_state.vote
         for log in (observed.durable, observed.written):
             log.restart(saved.log_start_index, saved.log_start_term)

@@ -126,7 +126,7 @@ class Damage:
         observed, files = self._machine.observed, self._disk.files()
         if not observed.met_damage:
             return
-        is_waiting = observed.lost_entries
+        is_waiting = observed.waits_for_others
         for path, data in before.items():
             if files.get(path) != data and (is_waiting or files.get(path + DAMAGED_SUFFIX) != data):
                 self._checks.violate(f"{self._machine.name} has changed {path} before others had what it lacks")
