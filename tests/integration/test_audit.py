@@ -14,6 +14,7 @@ from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import AuthFailed, PermissionDenied
 from raftkv.server.storage import audit_notes, recovery
+from raftkv.wire import users
 from raftkv.wire.protocol import AUTHENTICATE
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import raftkv_environment
@@ -143,16 +144,19 @@ def test_gateway_pages_and_console(audited, new_lines):
 
 @pytest.mark.long
 def test_pools_and_jobs(audited, new_lines):
+    with audited.leader().connect() as connection:
+        connection.call([users.ROLE_GRANT_PERMISSION, 0, "a", users.READWRITE, b"raftkv.pools/u/p", b""])
     with connect(audited.endpoints, ROOT) as root, connect(audited.endpoints, ANN) as ann:
         pool = root.pool("p")
         pool.create(capacity={"gpu": 2})
         pool.acquire({"gpu": 1}, tenant="root").release()
-        grant = pool.acquire({"gpu": 1}, tenant="ann")
+        pool.acquire({"gpu": 1}, tenant="ann").release()  # root's own request, whatever its tenant
+        grant = ann.pool("p").acquire({"gpu": 1})
         pool.release(grant.id, grant.token)
         ann.jobs("a/jobs").submit("x", job_id="j")
         root.jobs("a/jobs").cancel("j")
         assert [line["user"] for line in ann.jobs("a/jobs").show("j").history][-2:] == ["ann", "root"]
-    assert new_lines() == [("root", "pool.set", "p", "ok"), ("root", "pool.end-grant", grant.id, "ok")]
+    assert new_lines()[1:] == [("root", "pool.set", "p", "ok"), ("root", "pool.end-grant", grant.id, "ok")]
 
 
 @pytest.mark.long

@@ -699,6 +699,11 @@ def test_a_hundred_thousand_keys_locks_and_jobs(make_cluster):
         fields = Path(f"/proc/{node.daemon.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def is_idle() -> bool:
+        before = cpu_s()
+        time.sleep(1)
+        return cpu_s() - before < 0.05
+
     browser = Browser(node)
     wait_until(lambda: browser.get("locks")["total"] == count, "all locks to be found", deadline_s=60)
     assert browser.until_listed("queues", "train")["counts"]["queued"] == count
@@ -706,7 +711,8 @@ def test_a_hundred_thousand_keys_locks_and_jobs(make_cluster):
     paths = ("keys?delimiter=/", f"keys?prefix={to_id('config/')}", "locks", "locks?search=99999", "queues", queue)
     paths += (f"{queue}?state=queued", f"{queue}?state=failed", "pools", "runs", "cluster", "charts")
     for path in paths:
-        browser.get(path)  # the first one may build an index
+        browser.get(path)  # the first one may build an index, and save it in the background
+        wait_until(is_idle, "the member to be idle", deadline_s=300)
         before = cpu_s()
         for _ in range(3):
             browser.get(path)

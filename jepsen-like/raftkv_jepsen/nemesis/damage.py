@@ -56,18 +56,24 @@ def flip_bit_on_disk(path: Path, offset: int, bit: int) -> None:
         os.close(file)
 
 
-def place_in_store(draw: Random, path: Path) -> int:
-    """A byte of a page of LMDB's last commit, in any of its tables, however small; now and then of its meta page."""
-    data = path.read_bytes()
+def pages_in_use(data: bytes) -> tuple[int, list[set[int]]]:
+    """The meta page of LMDB's last commit, and the pages of each of its tables."""
     metas = [read_meta(data[start : start + META_BYTES]) for start in (0, PAGE_BYTES)]
     newest = max((meta for meta in metas if meta is not None), key=lambda meta: meta.transaction)
 
     def read(number: int) -> bytes:
         return data[number * PAGE_BYTES : (number + 1) * PAGE_BYTES]
 
-    tables = [changed_pages({}, {name: tree}, read)[1] for name, tree in all_trees(newest, read).items()]
+    trees = all_trees(newest, read)
+    return newest.transaction % 2, [changed_pages({}, {name: tree}, read)[1] for name, tree in trees.items()]
+
+
+def place_in_store(draw: Random, path: Path) -> int:
+    """A byte of a page of LMDB's last commit, in any of its tables, however small; now and then of its meta page."""
+    data = path.read_bytes()
+    meta_page, tables = pages_in_use(data)
     used = draw.choice([pages for pages in tables if pages])
-    page = draw.choice(sorted(used)) if draw.random() < 0.95 else newest.transaction % 2
+    page = draw.choice(sorted(used)) if draw.random() < 0.95 else meta_page
     return draw.choice([offset for offset in range(page * PAGE_BYTES, (page + 1) * PAGE_BYTES) if data[offset]])
 
 

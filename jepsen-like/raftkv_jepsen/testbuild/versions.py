@@ -12,13 +12,14 @@ from raftkv.wire import commands, validate, versions
 from raftkv.wire.versions import read_version
 
 VERSION: Final = "RAFTKV_JEPSEN_VERSION"
-NEXT_PUT: Final = 31
+NEXT_PUT: Final = 63  # the last number of a write, so that no real one gets it soon
 
 
 def become(text: str) -> None:
     """Call it before a Service is created."""
     version = read_version(text)
     assert version is not None, "a version has a number"
+    assert NEXT_PUT not in apply._HANDLERS, "no real write has this number"
     raftkv.__version__ = text
     writes = commands.CLIENT_WRITES
     for name, module in list(sys.modules.items()):

@@ -2,6 +2,7 @@
 
 import json
 import random
+import struct
 import threading
 import time
 import urllib.request
@@ -15,13 +16,14 @@ from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import DeadlinePassed, wait_until
-from raftkv_jepsen.nemesis.damage import flip_bit, flip_bit_on_disk, place_in_store
+from raftkv_jepsen.nemesis.damage import PAGE_BYTES, flip_bit, flip_bit_on_disk, pages_in_use, place_in_store
 
 STORE = "store/store.lmdb"
 STEADY_KEYS = 1500
 COUNTED_KEYS = 12
 WRITERS = 2
 PAUSE_S = 0.002
+SCRUB_SECONDS_MAX = 60
 FILES = (
     STORE,
     STORE,
@@ -225,7 +227,8 @@ class Trials:
                     node.terminate() if self.draw.random() < 0.5 else node.kill()
             files = (STORE,) if way in RUNNING else FILES
             for node in victims:
-                done += f", {node.name}: {flip(self.draw, node.data_directory, files, RUNNING.get(way, flip_bit))}"
+                flipped = flip(self.draw, node.data_directory, files, RUNNING.get(way, flip_bit))
+                done += f", {node.name}: {flipped}"
                 self.flips += 1
             began_s = time.monotonic()
             if way == "needed":
@@ -234,13 +237,7 @@ class Trials:
                 if not node.running:
                     node.start()
             if way in RUNNING:
-                self.load.read_everything(victim)
-                with suppress(DeadlinePassed):  # a commit may have replaced the page, and nobody reads it any more
-                    wait_until(
-                        lambda: not victim.running or "is damaged" in text_since(victim, logs[victim.name]),
-                        "the scrub",
-                        deadline_s=10,
-                    )
+                self._wait_found(victim, flipped, logs[victim.name])
                 self._supervise(victim)
             self._wait_whole(victims, done)
             self.seconds.append(time.monotonic() - began_s)
@@ -249,6 +246,30 @@ class Trials:
         for node in victims:
             self._note_outcome(node, logs[node.name], done)
         return done
+
+    def _wait_found(self, victim: Node, flipped: Flip, log_start: int) -> None:
+        """Until the member has found the damage, or a commit has replaced the page, so that nobody reads it any more.
+
+        On a busy machine the scrub takes long pauses.
+        """
+        path, page = victim.data_directory / STORE, flipped.offset // PAGE_BYTES
+        place = slice(page * PAGE_BYTES, (page + 1) * PAGE_BYTES)
+        damaged = b""
+        with suppress(FileNotFoundError):  # its repair has begun
+            damaged = path.read_bytes()[place]
+        self.load.read_everything(victim)
+
+        def is_found() -> bool:
+            return not victim.running or "is damaged" in text_since(victim, log_start)
+
+        for _ in range(SCRUB_SECONDS_MAX // 3):
+            with suppress(DeadlinePassed):
+                wait_until(is_found, "the scrub", deadline_s=3)
+                return
+            with suppress(OSError, IndexError, ValueError, struct.error):  # the damage, or a commit, may break the walk
+                data = path.read_bytes()
+                if data[place] != damaged or not any(page in table for table in pages_in_use(data)[1]):
+                    return
 
     def _need(self, victim: Node) -> None:
         """The majority depends on the damaged member: another one is stopped, and returns when the two cannot go on."""
