@@ -16,7 +16,7 @@ import pytest
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.waiting import wait_until
 
-from . import write_data
+from . import common
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 TURN_DEADLINE_S = 120.0
@@ -77,15 +77,15 @@ def data(request: pytest.FixtureRequest) -> Path:
 
 
 @contextmanager
-def stored_cluster(archive: Path, environment: dict[str, str], request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Three members on their stored data, not started. A test that fails shows their logs."""
+def stored_cluster(
+    archive: Path, environment: dict[str, str], request: pytest.FixtureRequest, size: int = 3
+) -> Iterator[Cluster]:
+    """Members on their stored data, not started. A test that fails shows their logs."""
     places = [
-        Place(f"{write_data.HOST}:{write_data.CLIENT_PORTS[name]}", f"{write_data.HOST}:{write_data.PEER_PORTS[name]}")
-        for name in ("n1", "n2", "n3")
+        Place(f"{common.HOST}:{common.CLIENT_PORTS[name]}", f"{common.HOST}:{common.PEER_PORTS[name]}")
+        for name in ("n1", "n2", "n3")[:size]
     ]
-    with Cluster(
-        ClusterOptions(cluster_name=write_data.CLUSTER_NAME, places=places, environment=environment)
-    ) as cluster:
+    with Cluster(ClusterOptions(cluster_name=common.CLUSTER_NAME, places=places, environment=environment)) as cluster:
         request.node.getparent(pytest.Module).stash[cluster_key] = cluster
         unpack(archive, cluster.directory)
         yield cluster
@@ -96,7 +96,7 @@ def opened(data: Path, addresses: None, request: pytest.FixtureRequest) -> Itera
     """Three members on their stored data, ready."""
     with stored_cluster(data / "cluster.tar.xz", QUICK_REFUSAL, request) as cluster:
         for node in cluster.nodes:
-            node.login = ("root", write_data.USERS["root"])
+            node.login = ("root", common.USERS["root"])
         started_s = time.monotonic()
         cluster.start()
         yield Opened(cluster, json.loads((data / "cluster.json").read_text()), started_s)

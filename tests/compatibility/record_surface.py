@@ -983,7 +983,7 @@ def documents(address, paths):
     return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
 
 
-SHARED_KEYS = re.compile(r"(train|fleet|teams|merges|letters|celery)/(?!idle/|lookout|tended)")
+SHARED_KEYS = re.compile(r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended)")
 """Those of the queues that write_data.py fills. Whether the three others are written depends on timing."""
 
 

@@ -11,7 +11,7 @@ import pytest
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from . import write_data
+from . import questions, write_data
 from .conftest import ALONE, FORMATS, stored_cluster
 from .states import wait_equal
 
@@ -34,7 +34,7 @@ def repaired(data, addresses, request):
 
 def assert_all_keys(data, *nodes):
     with raftkv.Client([node.client_endpoint for node in nodes], timeout=20) as kv:
-        assert write_data.keys(kv) == json.loads((data / "repaired.json").read_text())["keys"]
+        assert questions.keys(kv) == json.loads((data / "repaired.json").read_text())["keys"]
 
 
 def test_a_member_that_has_not_caught_up_does_not_vote(data, repaired):

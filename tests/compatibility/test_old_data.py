@@ -17,13 +17,13 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from . import write_data
+from . import common, contents, contents_0_4, protocols, questions
 from .conftest import ALONE, Opened, unpack
 from .states import wait_equal
 
 pytestmark = pytest.mark.integration
 
-ROOT = ("root", write_data.USERS["root"])
+ROOT = ("root", common.USERS["root"])
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def root(opened: Opened) -> Iterator[raftkv.Client]:
 
 def answers(kv: raftkv.Client, expected: Iterable[str]) -> dict[str, Any]:
     """The answers of this version to those questions that the release was asked."""
-    found = {name: question(kv) for name, question in write_data.QUESTIONS.items() if name in expected}
+    found = {name: question(kv) for name, question in questions.QUESTIONS.items() if name in expected}
     return as_json(found)
 
 
@@ -45,7 +45,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
-# about 100 s. Only the last two tests change data.
+# about 100 s. Only the last three tests change data.
 
 
 def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -> None:
@@ -60,7 +60,7 @@ def test_a_repeated_write_gets_its_first_answer(opened: Opened) -> None:
     """The writes of a session are sent again and are not applied again. A session that had ended stays unknown."""
     endpoints, expected = opened.cluster.endpoints.split(","), opened.expected
     for name in ("session", "ended session"):
-        found = write_data.write_in_session(endpoints, bytes.fromhex(expected[name]), ROOT, register=False)
+        found = protocols.write_in_session(endpoints, bytes.fromhex(expected[name]), ROOT, register=False)
         assert found == expected[f"{name} answers"]
 
 
@@ -70,7 +70,7 @@ def test_all_answers_are_those_of_the_release(opened: Opened, root: raftkv.Clien
 
 
 def test_users_have_their_passwords_and_permissions(opened: Opened) -> None:
-    assert write_data.logins(opened.cluster.endpoints) == opened.expected["logins"]
+    assert questions.logins(opened.cluster.endpoints) == opened.expected["logins"]
 
 
 def test_every_member_opens_its_own_data(opened: Opened) -> None:
@@ -82,7 +82,7 @@ def test_every_member_opens_its_own_data(opened: Opened) -> None:
     wait_equal(cluster)
     assert {status["cluster_id"] for status in cluster.statuses().values()} == {expected["cluster id"]}
     for node in cluster.nodes:
-        assert write_data.content_hash(node.client_endpoint) == expected["content hash"], node.name
+        assert protocols.content_hash(node.client_endpoint) == expected["content hash"], node.name
         metrics = node.http_get("/metrics")[1]
         assert re.search(r"^raftkv_snapshots_installed_total 0", metrics, re.MULTILINE), node.name
         assert node.status()["damage_found"] == [], node.name
@@ -112,7 +112,14 @@ def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client
 def test_jobs_and_tasks_of_celery_are_finished(opened: Opened) -> None:
     if "fleet" not in opened.expected:
         pytest.skip("version 0.1 had neither Celery nor these jobs")
-    write_data.finish_0_3(opened.cluster.endpoints)
+    contents.finish_0_3(opened.cluster.endpoints)
+    wait_equal(opened.cluster)
+
+
+def test_limits_quotas_and_sweeps_hold(opened: Opened) -> None:
+    if "sweeps" not in opened.expected:
+        pytest.skip("versions up to 0.3.0 had neither store format 2 nor sweeps")
+    contents_0_4.finish_0_4(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 
@@ -133,7 +140,7 @@ def test_raftkv_dev_starts_the_stored_cluster(data: Path, addresses: None, tmp_p
 
     try:
         wait_until(is_ready, "raftkv dev to be ready", deadline_s=60, seen=output.read_text)
-        with raftkv.Client(f"{write_data.HOST}:{write_data.DEV_PORT}", timeout=20) as kv:
+        with raftkv.Client(f"{common.HOST}:{common.DEV_PORT}", timeout=20) as kv:
             assert answers(kv, expected) == expected
     finally:
         process.send(signal.SIGTERM)
@@ -155,10 +162,10 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
         snapshot("restore", str(tmp_path / "backup-etcd.db"), "--data-dir", str(tmp_path / "other"), *member)
         snapshot("restore", str(tmp_path / "backup.rkv"), "--data-dir", str(node.data_directory), *member)
         cluster.start()
-        questions = [name for name in write_data.QUESTIONS if name in expected]
-        assert as_json(write_data.ask(node.client_endpoint, questions)) == expected
+        asked = [name for name in questions.QUESTIONS if name in expected]
+        assert as_json(questions.ask(node.client_endpoint, asked)) == expected
         if "fleet" in expected:
-            write_data.finish_0_3(node.client_endpoint)
+            contents.finish_0_3(node.client_endpoint)
 
 
 def snapshot(*words: str) -> str:

@@ -1,4 +1,4 @@
-"""Clients of the first release, of the last one and of this version submit, do and change jobs of the same queue."""
+"""Clients of the first release, of version 0.3.0 and of this version submit, do and change jobs of the same queue."""
 
 import json
 import os
@@ -65,7 +65,7 @@ class OldClient:
         return self.end()
 
 
-@pytest.fixture(scope="module", params=[old_version.FIRST_RELEASE, old_version.LAST_RELEASE])
+@pytest.fixture(scope="module", params=[old_version.FIRST_RELEASE, old_version.RELEASE_0_3_0])
 def release(request):
     return request.param
 

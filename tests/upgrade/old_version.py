@@ -16,7 +16,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 CONSTRAINTS = REPOSITORY / "constraints.txt"
 VERSIONS = REPOSITORY / ".venv" / "versions"
 FIRST_RELEASE = "25f5eab"
-LAST_RELEASE = "4482de43"
+RELEASE_0_3_0 = "4482de43"
+LAST_RELEASE = "eb51e710d"
 EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
 INSTALL_SECONDS_MAX = 900.0
 ADVICE = "run `git fetch --unshallow` in a shallow clone, or choose another version with OLD=COMMIT"

@@ -1,0 +1,146 @@
+"""Requests that the library does not send: those of etcd's JSON gateway, and the writes of a session, repeated."""
+
+import base64
+import http.client
+import json
+import socket
+from typing import Any, Mapping, Sequence
+
+import msgpack
+
+from .common import (
+    USERS,
+    text,
+    wait_until,
+)
+
+# etcd's JSON gateway.
+
+
+def gateway(endpoint: str, path: str, body: Mapping[str, Any], token: str = "") -> str:
+    """The body of the answer. Raises AssertionError for an error status."""
+    connection = http.client.HTTPConnection(endpoint, timeout=20)
+    try:
+        connection.request("POST", f"/v3/{path}", json.dumps(body), {"Authorization": token} if token else {})
+        response = connection.getresponse()
+        data = response.read().decode()
+        assert response.status == 200, (path, response.status, data)
+        return data
+    finally:
+        connection.close()
+
+
+def root_token(endpoint: str) -> str:
+    return str(json.loads(gateway(endpoint, "auth/authenticate", {"name": "root", "password": USERS["root"]}))["token"])
+
+
+def content_hash(endpoint: str) -> Any:
+    """The hash of one member's keys and history. `etcdctl endpoint hashkv` compares it between members."""
+    answer = json.loads(gateway(endpoint, "maintenance/hashkv", {}, root_token(endpoint)))
+    return [answer["hash"], answer["compact_revision"]]
+
+
+def http_status(endpoint: str, path: str) -> int:
+    """0 when nobody answers."""
+    connection = http.client.HTTPConnection(endpoint, timeout=2)
+    try:
+        connection.request("GET", path)
+        return connection.getresponse().status
+    except (OSError, http.client.HTTPException):
+        return 0
+    finally:
+        connection.close()
+
+
+def snapshot_of(endpoint: str, token: str) -> bytes:
+    """The file that `etcdctl snapshot save` would write."""
+    parts = gateway(endpoint, "maintenance/snapshot", {}, token).splitlines()
+    return b"".join(base64.b64decode(json.loads(part)["result"].get("blob", "")) for part in parts)
+
+
+def b64(data: str) -> str:
+    return base64.b64encode(data.encode()).decode()
+
+
+# The client protocol, for a session whose writes are sent twice.
+
+PREFACE = b"RKV1"
+HELLO, ACK, AUTHENTICATE = 96, 97, 125
+PUT, TXN, INCREMENT = 1, 3, 4
+
+
+class Connection:
+    """A connection to one member. It sends one request at a time."""
+
+    def __init__(self, endpoint: str, session: bytes, login: tuple[str, str] | None) -> None:
+        host, _, port = endpoint.rpartition(":")
+        self._socket = socket.create_connection((host, int(port)), timeout=20)
+        self._unpacker = msgpack.Unpacker(raw=False, strict_map_key=False)
+        self._last_id = 0
+        self._socket.sendall(PREFACE)
+        try:
+            self.call([HELLO, {"protocol": 1, "cluster_name": None, "session": session, "client": "write_data"}])
+            if login is not None:
+                assert self.call([AUTHENTICATE, *login])[0] == 0, "the login was refused"
+        except BaseException:
+            self.close()
+            raise
+
+    def acknowledge(self, ack_below: int, *, register: bool) -> None:
+        self._socket.sendall(msgpack.packb([0, 0, [ACK, ack_below, register]]))
+
+    def call(self, command: Sequence[Any]) -> list[Any]:
+        """The answer, which may be a failure."""
+        self._last_id += 1
+        self._socket.sendall(msgpack.packb([self._last_id, 0, command]))
+        while True:
+            for request_id, answer in self._unpacker:
+                assert request_id == self._last_id, "the answer belongs to the only request"
+                return list(answer)
+            data = self._socket.recv(65536)
+            assert data, "the member closed the connection"
+            self._unpacker.feed(data)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+SESSION_WRITES: Sequence[Sequence[Any]] = (
+    [INCREMENT, 1, b"session/counter", 5],
+    [PUT, 2, b"session/key", b"first", 0, 0],
+    [PUT, 3, b"session/key", b"second", 0, 1],
+    [TXN, 4, [], [[PUT, 0, b"session/key", b"third", 0, 1]], []],
+    [INCREMENT, 5, b"session/key", 1],
+    [INCREMENT, 6, b"session/counter", 7],
+)
+"""Position 1 of each is its sequence number in the session. The fifth fails: the value is not a number."""
+
+
+def write_in_session(
+    endpoints: Sequence[str], session: bytes, login: tuple[str, str] | None, *, register: bool
+) -> list[Any]:
+    """The leader's answers to SESSION_WRITES. Of a failure, only the code and `may_have_happened`: its text may change.
+
+    When the leader changes, all are sent again. The session prevents that any is applied twice.
+    """
+
+    def ask_leader() -> list[Any] | None:
+        for endpoint in endpoints:
+            connection = Connection(endpoint, session, login)
+            try:
+                connection.acknowledge(1, register=register)
+                answers = [connection.call(command) for command in SESSION_WRITES]
+            finally:
+                connection.close()
+            if not any(answer[:2] == [1, "not_leader"] for answer in answers):
+                return [plain(answer[:3] if answer[0] else answer) for answer in answers]
+        return None
+
+    answers: list[Any] = wait_until(ask_leader, "a leader that answers all writes")
+    return answers
+
+
+def plain(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return text(value)
+    return [plain(item) for item in value] if isinstance(value, list) else value

@@ -1,0 +1,31 @@
+"""This version opens a member that a release has restored from etcd: bcrypt hashes, `cron`, and runs of torchrun.
+
+The header of write_data.py describes `imported`.
+"""
+
+import json
+
+import pytest
+
+from .common import USERS
+from .conftest import ALONE, FORMATS, stored_cluster
+from .contents_0_4 import finish_imported
+from .questions import ask_imported
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(params=[path for path in FORMATS if (path / "imported.json").exists()], ids=lambda path: path.name)
+def data(request):
+    """The folder of a release that restored files of etcd."""
+    return request.param
+
+
+def test_the_answers_are_those_of_the_release_and_the_work_goes_on(data, addresses, request):
+    with stored_cluster(data / "imported.tar.xz", ALONE, request, size=1) as cluster:
+        (node,) = cluster.nodes
+        node.login = ("root", USERS["root"])
+        cluster.start()
+        found = json.loads(json.dumps(ask_imported(node.client_endpoint)))
+        assert found == json.loads((data / "imported.json").read_text())
+        finish_imported(node.client_endpoint)
