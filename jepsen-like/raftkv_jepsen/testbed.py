@@ -29,7 +29,7 @@ SMALLER_LOG: Final = {
     **SMALL_LOG,
     "RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX": "20",
     "RAFTKV_LIMITS_HISTORY_REVISIONS_MAX": "1000",
-    "RAFTKV_SNAPSHOT_BYTES_PER_SECOND_MAX": str(1024 * 1024),
+    "RAFTKV_SNAPSHOT_BYTES_PER_SECOND_MAX": str(4 * 1024 * 1024),
 }
 """Short logs and slow snapshots: members that were away need a snapshot, faults hit its transfer, and history is
 compacted under running watches.

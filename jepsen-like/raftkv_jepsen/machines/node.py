@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, Mapping
 
+from raftkv.errors import Unreachable
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import DEADLINE_S, wait_until
@@ -144,7 +145,7 @@ class Node:
         try:
             with self.connect(timeout_s=HTTP_TIMEOUT_S) as connection:
                 return connection.status()
-        except (OSError, ConnectionEnded):
+        except (OSError, ConnectionEnded, Unreachable):  # a member without a store cannot check a login
             return None
 
     def own_dump(self) -> list[list[Any]]:

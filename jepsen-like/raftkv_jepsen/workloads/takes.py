@@ -6,9 +6,11 @@ it.
 
 import asyncio
 import random
+from contextlib import suppress
 from typing import ClassVar, Final, Sequence
 
 from raftkv import KeyValue
+from raftkv.errors import RaftKVError
 from raftkv_jepsen.checkers.models import READ
 from raftkv_jepsen.checkers.takes import PUT, TAKE, check_takes
 from raftkv_jepsen.checkers.verdict import Verdict
@@ -18,6 +20,7 @@ from raftkv_jepsen.workloads.base import Workload
 
 KEY: Final = "takes/0"
 INBOX: Final = f"{KEY}/in/"
+MOVED: Final = f"{KEY}/moved/"
 BURST: Final = 6
 LARGE_BYTES: Final = 200_000
 LARGE_EVERY_S: Final = 2.0
@@ -51,9 +54,12 @@ class Takes(Workload):
         await self.context.recorder.perform(Operation(process, PUT, KEY, number), put, result=lambda _: None)
 
     async def _take(self, process: int, client: Client, draw: random.Random) -> None:
-        limit, move_to = draw.choice((1, 3, 10)), f"{KEY}/moved/" if draw.random() < 0.1 else None
+        limit, move_to = draw.choice((1, 3, 10)), MOVED if draw.random() < 0.1 else None
         take = client.recipes.take(INBOX, limit, move_to=move_to, timeout=PATIENT_S)
         await self.context.recorder.perform(Operation(process, TAKE, KEY, limit), take, result=_numbers)
+        if move_to is not None:
+            with suppress(RaftKVError):  # otherwise the stores would grow by several megabytes a minute
+                await client.recipes.delete_prefix(MOVED)
 
     async def finish(self) -> None:
         await self.context.recorder.perform(
