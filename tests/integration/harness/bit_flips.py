@@ -237,6 +237,7 @@ class Trials:
                 if not node.running:
                     node.start()
             if way in RUNNING:
+                self.load.read_everything(victim)
                 self._wait_found(victim, flipped, logs[victim.name])
                 self._supervise(victim)
             self._wait_whole(victims, done)
@@ -250,14 +251,10 @@ class Trials:
     def _wait_found(self, victim: Node, flipped: Flip, log_start: int) -> None:
         """Until the member has found the damage, or a commit has replaced the page, so that nobody reads it any more.
 
-        On a busy machine the scrub takes long pauses.
+        On a busy machine the scrub takes long pauses. The file is not read at once, because that would put the damaged
+        page into the page cache, and so turn a flip on the disk into one in memory.
         """
-        path, page = victim.data_directory / STORE, flipped.offset // PAGE_BYTES
-        place = slice(page * PAGE_BYTES, (page + 1) * PAGE_BYTES)
-        damaged = b""
-        with suppress(FileNotFoundError):  # its repair has begun
-            damaged = path.read_bytes()[place]
-        self.load.read_everything(victim)
+        page, earlier = flipped.offset // PAGE_BYTES, None
 
         def is_found() -> bool:
             return not victim.running or "is damaged" in text_since(victim, log_start)
@@ -267,9 +264,11 @@ class Trials:
                 wait_until(is_found, "the scrub", deadline_s=3)
                 return
             with suppress(OSError, IndexError, ValueError, struct.error):  # the damage, or a commit, may break the walk
-                data = path.read_bytes()
-                if data[place] != damaged or not any(page in table for table in pages_in_use(data)[1]):
+                data = (victim.data_directory / STORE).read_bytes()
+                content = data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES]
+                if earlier not in (None, content) or not any(page in table for table in pages_in_use(data)[1]):
                     return
+                earlier = content
 
     def _need(self, victim: Node) -> None:
         """The majority depends on the damaged member: another one is stopped, and returns when the two cannot go on."""
