@@ -1,36 +1,24 @@
 """The dispatcher of the blocking engine for etcd. dispatcher.py has the logic.
 
-It uses no threads besides gRPC's. Those do not exist in a forked child, so calls in a child are refused.
+gRPC's threads do not exist in a forked child, so calls in a child are refused.
 """
 
 import threading
 from time import monotonic
-from typing import Any, AsyncGenerator, Iterator
+from typing import Any, AsyncGenerator, Callable, Final
 
 import grpc
 
 from raftkv.client.etcd.dispatcher import BaseEtcdDispatcher
 from raftkv.client.etcd.retry import Send
+from raftkv.client.etcd.threads_stream import Stream
 from raftkv.client.etcd.url import EtcdTarget
 from raftkv.client.options import Options
 from raftkv.client.threads.dispatcher import run
 from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import Answer, Command
 
-
-class StreamRequests:
-    """The request iterator of a stream. After the first requests it blocks until `end`, which keeps the stream open."""
-
-    def __init__(self, first: list[Any]) -> None:
-        self._first = first
-        self._ended = threading.Event()
-
-    def __iter__(self) -> Iterator[Any]:
-        yield from self._first
-        self._ended.wait()
-
-    def end(self) -> None:
-        self._ended.set()
+CLOSE_WAIT_S: Final = 1.0
 
 
 class EtcdDispatcher(BaseEtcdDispatcher):
@@ -80,7 +68,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
             channels = list(self._channels.values())
             self._channels.clear()
         for channel in channels:
-            channel.close()
+            _close(channel)
 
     def channel(self, address: str) -> Any:
         """Return the channel to this address. Raises ClientClosed, or InvalidRequest in a forked child."""
@@ -89,25 +77,50 @@ class EtcdDispatcher(BaseEtcdDispatcher):
             self.check_open()
             return super().channel(address)
 
-    async def _send(self, step: Send) -> Any:
+    def open_watch(self, address: str, requests: list[Any], timeout_s: float | None = None) -> Stream:
+        """Open a Watch stream with these requests."""
+        return Stream.kept_open(lambda kept: self._unless_closed(self.stream, address, kept, timeout_s), requests)
+
+    def _unless_closed(self, start: Callable[..., Any], *arguments: Any) -> Any:
         try:
-            return list(self._start(step)) if step.rpc.streams else self._start(step)
+            return start(*arguments)
         except ValueError:
             self.check_open()  # gRPC raises ValueError for a closed channel
             raise
 
-    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
-        kept_open = StreamRequests(requests)
-        stream = self.stream(address, iter(kept_open), timeout_s)
+    async def _send(self, step: Send) -> Any:
+        if not step.rpc.streams:
+            return self._unless_closed(self._start, step)
+        stream = Stream(lambda: self._unless_closed(self._start, step))
         try:
-            for response in stream:
+            return list(iter(stream.next, None))
+        finally:
+            stream.end()
+
+    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
+        stream = self.open_watch(address, requests, timeout_s)
+        try:
+            for response in iter(stream.next, None):
                 yield response
         finally:
-            kept_open.end()
-            stream.cancel()
+            stream.end()
 
     async def _pause(self, seconds: float) -> None:
         self._ended.wait(seconds)
 
     async def _acquire(self, lock: Any, timeout_s: float) -> bool:
         return bool(lock.acquire(timeout=min(timeout_s, threading.TIMEOUT_MAX)))
+
+
+def _close(channel: Any) -> None:
+    """Cancel the calls of a channel, and wait a short time for their end.
+
+    gRPC itself waits without a limit, and a call that a signal handler has interrupted at its beginning never ends.
+    """
+    closing = threading.Thread(target=channel.close, name="raftkv-close", daemon=True)
+    try:
+        closing.start()
+    except RuntimeError:  # the interpreter is exiting, or there are too many threads
+        channel.close()
+    else:
+        closing.join(CLOSE_WAIT_S)

@@ -1,52 +1,21 @@
-"""Watches of the blocking client on etcd.
-
-Each watch has its own stream, and a thread that reads it, because gRPC has no timeout for a single response. The thread
-stays at most one response ahead of the consumer, so gRPC's flow control slows etcd down for a slow consumer.
-"""
+"""Watches of the blocking client on etcd. Each has a stream of its own."""
 
 import threading
-from queue import Empty, SimpleQueue
+from queue import Empty
 from time import monotonic
-from typing import Any, Callable
+from typing import Callable
 
 import grpc
 
 from raftkv.client.etcd.answers import watch_answer, watch_request
 from raftkv.client.etcd.retry import WatchRetry
 from raftkv.client.etcd.rpcs import log_in
-from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher, StreamRequests
+from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher
+from raftkv.client.etcd.threads_stream import Stream
 from raftkv.client.sansio.watch_state import WatchState
 from raftkv.client.threads.dispatcher import run
 from raftkv.client.threads.watch import Watch
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
-
-
-class _Stream:
-    """The stream of one watch at one member."""
-
-    def __init__(self, dispatcher: EtcdDispatcher, address: str, request: Any) -> None:
-        self.responses: SimpleQueue[Any] = SimpleQueue()
-        """The responses that the thread has read. The last item is an exception."""
-        self.room = threading.Semaphore(0)
-        self.answer_by = monotonic() + dispatcher.options.attempt_timeout_s
-        """The deadline for the first response, or 0 once it has arrived."""
-        self._requests = StreamRequests([request])
-        self._call = dispatcher.stream(address, iter(self._requests))
-        threading.Thread(target=self._read, name="raftkv-watch", daemon=True).start()
-
-    def end(self) -> None:
-        self._requests.end()
-        self._call.cancel()
-        self.room.release()
-
-    def _read(self) -> None:
-        try:
-            for response in self._call:
-                self.responses.put(response)
-                self.room.acquire()
-            self.responses.put(Unreachable("the watch was ended by the member"))
-        except grpc.RpcError as error:
-            self.responses.put(error)
 
 
 class EtcdWatch(Watch):
@@ -62,7 +31,9 @@ class EtcdWatch(Watch):
     ) -> None:
         super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
         self._dispatcher = dispatcher
-        self._stream: _Stream | None = None
+        self._stream: Stream | None = None
+        self._answer_by = 0.0
+        """The deadline for the first response of the stream, or 0 once it has arrived."""
         self._address = ""
         self._retry = WatchRetry(dispatcher.rotation)
         self._ended = threading.Event()
@@ -87,23 +58,23 @@ class EtcdWatch(Watch):
         self._address = dispatcher.rotation.current
         if dispatcher.rotation.needs_login:
             run(dispatcher.run(log_in(), dispatcher.timeout_s))
-        self._stream = _Stream(dispatcher, self._address, watch_request(self._state.command()))
+        self._answer_by = monotonic() + dispatcher.options.attempt_timeout_s
+        self._stream = dispatcher.open_watch(self._address, [watch_request(self._state.command())])
         if self._closed is not None:  # the watch was closed while the stream was being opened
             self._end_stream()
 
-    def _read(self, stream: _Stream, timeout_s: float) -> None:
+    def _read(self, stream: Stream, timeout_s: float) -> None:
         """Read one response, if it comes in time. Raises grpc.RpcError, or the error that ends the watch."""
         try:
-            response = stream.responses.get(timeout=min(timeout_s, self._dispatcher.options.attempt_timeout_s))
+            response = stream.next(min(timeout_s, self._dispatcher.options.attempt_timeout_s))
         except Empty:
-            if 0 < stream.answer_by < monotonic():
+            if 0 < self._answer_by < monotonic():
                 raise Unreachable("no answer in time") from None
             return
-        if isinstance(response, Exception):
-            raise response
-        stream.room.release()
+        if response is None:
+            raise Unreachable("the watch was ended by the member")
         self._batches.extend(self._state.receive(watch_answer(response)))
-        stream.answer_by = self._lost_at = 0.0
+        self._answer_by = self._lost_at = 0.0
         self._retry.on_served()
 
     def _end_stream(self) -> None:
