@@ -151,10 +151,12 @@ def test_a_program_that_the_signal_misses_is_told_once(thing, training, start, s
 
 SAVING = """
 import os, signal, subprocess, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGCONT})
 with open("pid.saving", "w") as file:
     file.write(f"{os.getpid()}\\n")
 signal.sigwait({signal.SIGTERM})
+if "timeout" in sys.argv:  # it passes the signal to its child, then to its whole group, and then sends SIGCONT
+    signal.sigwait({signal.SIGCONT})
 unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ())
 subprocess.Popen([sys.executable, "-S", "train.py"], preexec_fn=unblock)
 """
@@ -165,7 +167,8 @@ subprocess.Popen([sys.executable, "-S", "train.py"], preexec_fn=unblock)
 def test_what_is_started_in_reaction_to_the_signal_does_not_get_it(thing, training, start, tmp_path, prefix):
     (tmp_path / "saving.py").write_text(SAVING)
     held = thing("lock")
-    worker = start(*held.words, *training.script(f"{prefix} {sys.executable} -S saving.py; true"))
+    script = f"{prefix} {sys.executable} -S saving.py {prefix.partition(' ')[0]}; true"
+    worker = start(*held.words, *training.script(script))
     wait_until((tmp_path / "pid.saving").exists, "the program to run", deadline_s=60)
     worker.send(signal.SIGTERM)
     wait_for_leftovers(worker)

@@ -23,6 +23,7 @@ STEADY_KEYS = 1500
 COUNTED_KEYS = 12
 WRITERS = 2
 PAUSE_S = 0.002
+QUIET_S = 0.5
 SCRUB_SECONDS_MAX = 60
 FILES = (
     STORE,
@@ -90,6 +91,7 @@ class Load:
     begun: dict[bytes, int] = field(default_factory=dict)
     reads: int = 0
     writes: int = 0
+    only_reads: bool = False
 
     def fill(self) -> None:
         """Steady keys, with history and deleted ones, and a lease."""
@@ -119,7 +121,8 @@ class Load:
         with raftkv.Client(self.cluster.endpoints, timeout=3) as kv:
             while not self._stopped.wait(PAUSE_S):
                 try:
-                    self._write(kv, draw.choice(own))
+                    if not self.only_reads:
+                        self._write(kv, draw.choice(own))
                     self._read_counted(kv, draw)
                     self._read_steady(kv, draw.randrange(STEADY_KEYS))
                 except RaftKVError:
@@ -226,10 +229,13 @@ class Trials:
                 for node in victims:
                     node.terminate() if self.draw.random() < 0.5 else node.kill()
             files = (STORE,) if way in RUNNING else FILES
+            if way == "memory":
+                self._pause_commits(victim)
             for node in victims:
                 flipped = flip(self.draw, node.data_directory, files, RUNNING.get(way, flip_bit))
                 done += f", {node.name}: {flipped}"
                 self.flips += 1
+            self.load.only_reads = False
             began_s = time.monotonic()
             if way == "needed":
                 self._need(victim)
@@ -247,6 +253,18 @@ class Trials:
         for node in victims:
             self._note_outcome(node, logs[node.name], done)
         return done
+
+    def _pause_commits(self, victim: Node) -> None:
+        """A member notices a write of another program only between its own. Other flips in memory can be served."""
+        self.load.only_reads = True
+        path = victim.data_directory / STORE
+
+        def is_quiet() -> bool:
+            written_ns = path.stat().st_mtime_ns
+            time.sleep(QUIET_S)
+            return path.stat().st_mtime_ns == written_ns
+
+        wait_until(is_quiet, "the last commit")
 
     def _wait_found(self, victim: Node, flipped: Flip, log_start: int) -> None:
         """Until the member has found the damage, or a commit has replaced the page, so that nobody reads it any more.
