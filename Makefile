@@ -1,6 +1,6 @@
 # Two commands matter: `make run` and `make test`. Both set up everything they need, on a bare Debian or Ubuntu too.
 # `make help` lists the targets that have a `##` comment, under the headings that begin with `##@`.
-PYTHON ?= python3
+PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -36,20 +36,19 @@ check: $(STAMP) ## layers, types, style, unit tests, and what releases offered; 
 	$(BIN)/lint-imports
 	@$(MAKE) --jobs --output-sync check-clients check-types check-members check-others
 
-test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
-	@$(MAKE) --jobs newest check
+# What only computes runs beside what mostly waits, with a lower priority.
+test: ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
+	@$(MAKE) --jobs setup test-packages
+	@$(MAKE) --jobs check newest torch promtool
 	@$(MAKE) test-newest
-	$(PYTEST) $(PARALLEL) -m "not long" tests/sim tests/properties tests/differential
-	@$(MAKE) --jobs=2 test-processes compiled docs
+	@$(MAKE) --jobs test-processes test-in-background
 	@$(MAKE) check-compiled
 
-test-processes: $(STAMP) ## the part of `test` that starts real processes; about fifteen minutes
-	@tools/install_packages.sh network promtool browser
+test-processes: test-packages promtool ## the part of `test` that starts real processes
 	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --deselect=,$(TIMED)) \
 		$(addprefix tests/,integration jepsen etcd_clients monitoring browser)
-	$(PYTEST) -m "not long" $(TIMED)
-	$(PYTEST) -m integration tests/compatibility
 	@$(MAKE) test-torch ONLY="not long"
+	@$(MAKE) --jobs --output-sync test-timed test-old-data
 
 # What a signal handler can interrupt, and what an annotation means, change with the interpreter.
 NEWEST ?= python3.14
@@ -115,7 +114,7 @@ steady: $(STAMP) ## `test-processes` TIMES=20 times while every core is busy, un
 TORCH := $(VENV)/torch
 TORCHFT := $(VENV)/torchft
 ONLY ?=
-test-torch: $(TORCH)/.installed $(TORCHFT)/.installed network-tools ## PyTorch on a real cluster: store, torchrun, torchft
+test-torch: torch network-tools ## PyTorch on a real cluster: store, torchrun, torchft
 	@$(MAKE) torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
 
 test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
@@ -241,6 +240,15 @@ check-others:
 	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) $(IN_MEMORY) \
 		$(addprefix tests/,paper scenarios tidy compatibility)
 
+test-timed:
+	$(PYTEST) -m "not long" $(TIMED)
+test-old-data:
+	$(PYTEST) -m integration tests/compatibility
+test-in-background:
+	@nice -19 $(MAKE) --jobs=2 --output-sync test-models compiled docs
+test-models:
+	$(PYTEST) -m "not long" tests/sim tests/properties tests/differential
+
 # The tests of eight replicas keep two cores busy, and would starve the others. So they run after them.
 TORCH_PYTEST := PYTHONPATH=$(CURDIR)/$(TORCH) $(PYTEST) -rfEs -o faulthandler_timeout=1500 -m "$(ONLY)"
 REPLICAS := tests/pytorch/test_eight_replicas.py
@@ -261,6 +269,8 @@ test-other:
 		--ignore=tests/unit/wire/http2 $(addprefix tests/unit/,client common/test_shielded.py server/replica wire)
 	$(OTHER)/bin/python examples/main_job.py
 
+torch: $(TORCH)/.installed $(TORCHFT)/.installed
+
 compiled: $(COMPILED)/.installed
 
 check-compiled: compiled
@@ -269,6 +279,9 @@ check-compiled: compiled
 		tests/sim/test_fixed_seeds.py tests/unit/server/replica/test_digests.py tests/properties/test_plain_puts.py \
 		tests/compatibility
 	$(BIN)/python examples/main_job.py
+
+test-packages:
+	@tools/install_packages.sh network browser
 
 network-tools:
 	@tools/install_packages.sh network
@@ -294,8 +307,10 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(BIN)/python -m compileall -q raftkv cli jepsen-like
 	@touch $@
 
+# Most of its modules are never imported, so only the others are compiled.
 $(TORCH)/.installed: $(STAMP)
-	$(BIN)/pip install $(PIP_OPTIONS) --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch.distributed.run"
 	@touch $@
 
 $(VENV)/peers/.installed: $(STAMP) Makefile

@@ -55,7 +55,7 @@ def python_with(name: str) -> str:
         # Our own pip installs into it: a pip of its own would take longer than most of the clients.
         _run([sys.executable, "-m", "venv", "--without-pip", str(folder)])
         pip = [sys.executable, "-m", "pip", f"--python={folder}/bin/python", "--disable-pip-version-check"]
-        _run([*pip, "install", "--quiet", "--constraint", str(CONSTRAINTS), *requirements])
+        _run([*pip, "install", "--quiet", "--no-compile", "--constraint", str(CONSTRAINTS), *requirements])
 
     return str(_made(f"{name}-{seal}", install) / "bin" / "python")
 
