@@ -293,6 +293,7 @@ def finish_fleet(kv: raftkv.Client) -> None:
         due = ("loses-its-worker", "pauses", "is-given-back", "starts-later", "recurs.1", "needs-two", "follows")
         wait_until(lambda: {states().get(job_id) for job_id in due} == {"queued"}, "the leader to queue what is due")
         work.cancel("recurs")
+        kv.delete_prefix(f"{FLEET}/u/times-out/")  # after 0.3.0, the next attempt waits for the end of the old worker
         for job_id in ("fails-often", "times-out", "is-kept-failed"):
             work.retry(job_id)
         done: list[str] = []
