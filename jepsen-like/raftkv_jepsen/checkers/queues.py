@@ -49,7 +49,7 @@ def check_queue(operations: Iterable[Operation]) -> Verdict:
             verdict.fail(f"{value} was claimed twice under one token: {tokens}", taken)
     for value, ends in done.items():
         sure = [end for end in ends if end.outcome == OK]
-        if len({end.result for end in sure}) > 1:
+        if len({end.result for end in sure}) > 1 or len({end.process for end in sure}) < len(sure):
             verdict.fail(f"{value} was acknowledged {len(sure)} times", [*claims.get(value, []), *sure])
         for end in sure:
             check_after_end(verdict, value, end, claims, written)
