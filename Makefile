@@ -245,8 +245,8 @@ test-timed:
 test-old-data:
 	$(PYTEST) -m integration tests/compatibility
 test-in-background:
-	@nice -19 $(MAKE) --jobs=2 --output-sync test-models compiled docs
-test-models:
+	@nice -19 $(MAKE) --jobs=2 --output-sync test-simulator compiled docs
+test-simulator:
 	$(PYTEST) -m "not long" tests/sim tests/properties tests/differential
 
 # The tests of eight replicas keep two cores busy, and would starve the others. So they run after them.
