@@ -89,6 +89,7 @@ MEMBERS = {
         "http2_partial_bytes_total_max": 2 * MIB,
         "gzip_bytes_per_second_max": 1 * MIB,
     },
+    "long answers": {"connection_write_buffer_bytes_max": 10 * MIB},
     "counts": {
         "client_connections_max": 30,
         "http2_streams_max": 10,
@@ -827,15 +828,20 @@ def _(node):
                 node.bounded(for_s=0.1)
 
 
-@row("connection_write_buffer_bytes_max", "a refused connection", on="buffers")
+@row("connection_write_buffer_bytes_max", "a refused connection", on="long answers")
 def _(node):
-    """It ends, although its client never reads what the member still has for it."""
+    """It ends, although its client never reads what the member still has for it.
+
+    The answers are more than the kernel takes, and less than the limit, above which the member would not read on.
+    """
     with node.connect() as connection:
         connection.put(b"large", bytes(MIB - 100))
         open_before = node.daemon.open_files_count()
         with node.connect() as greedy:
-            greedy.send(*[[GET, 0, b"large"]] * 8)
-            wait_until(lambda: node.daemon.open_files_count() > open_before, "the connection")
+            for _ in range(8):
+                greedy.send([GET, 0, b"large"])
+                connection.call([GET, 0, b"large"])  # it is answered after the other one
+            assert node.daemon.open_files_count() > open_before
             greedy.send_bytes(b"\xc1")
             wait_until(lambda: node.daemon.open_files_count() <= open_before, "its end")
 
