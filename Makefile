@@ -14,6 +14,7 @@ PROCESSES := -n 6 --dist loadfile
 # These bound pauses and the time to recover, so they do not share the processors with five other clusters.
 TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py tests/jepsen/test_short_mix.py \
 	tests/integration/test_leases.py::test_load_does_not_starve_keep_alives
+COMPUTING_CHECKS := check-types check-members check-recipes check-others
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise every process of pytest would compile all tests again
 
@@ -31,24 +32,20 @@ run: $(STAMP) ## the main job on real data: load, kill the leader, verify (KEEP=
 setup: $(STAMP) ## the virtual environment, with everything in it
 
 check: $(STAMP) ## layers, types, style, unit tests, and what releases offered; a minute or two
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports
-	@$(MAKE) --jobs --output-sync check-clients check-types check-members check-others
+	@$(MAKE) check-style
+	@$(MAKE) --jobs --output-sync check-clients $(COMPUTING_CHECKS)
 
 # What only computes runs beside what mostly waits, with a lower priority.
 test: ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
-	@$(MAKE) --jobs setup test-packages
-	@$(MAKE) --jobs check newest torch promtool
-	@$(MAKE) test-newest
+	@$(MAKE) --jobs setup check-style test-packages newest torch promtool
+	@$(MAKE) --jobs --output-sync test-clients $(COMPUTING_CHECKS)
 	@$(MAKE) --jobs test-processes test-in-background
-	@$(MAKE) check-compiled
+	@$(MAKE) compiled-main-job
 
 test-processes: test-packages promtool ## the part of `test` that starts real processes
 	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --deselect=,$(TIMED)) \
 		$(addprefix tests/,integration jepsen etcd_clients monitoring browser)
-	@$(MAKE) test-torch ONLY="not long"
-	@$(MAKE) --jobs --output-sync test-timed test-old-data
+	@$(MAKE) --jobs --output-sync test-old-data test-torch-then-timed
 
 # What a signal handler can interrupt, and what an annotation means, change with the interpreter.
 NEWEST ?= python3.14
@@ -194,7 +191,7 @@ wheel: $(STAMP) ## a compiled wheel in dist/, for this version of Python; needs 
 # The modules of this build are found before those of the checkout.
 COMPILED := $(VENV)/compiled
 ON_COMPILED := $(PYTEST) -o pythonpath="$(COMPILED) . jepsen-like examples"
-check-compiled test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
+compiled-units compiled-main-job test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
 test-compiled: check-compiled network-tools ## unit tests, simulator and real processes on the compiled build
 	$(ON_COMPILED) $(PARALLEL) -m "not integration and not long" \
 		$(addprefix tests/,unit paper scenarios sim properties differential)
@@ -230,22 +227,31 @@ test-runbooks: $(STAMP) network-tools ## the runbooks for systemd, compose and K
 QUICK := $(PYTEST) -m "not integration and not long"
 UNITS := $(wildcard tests/unit/[a-z]*/ tests/unit/test_*.py)
 IN_MEMORY := tests/unit/client/recipes tests/unit/client/etcd
+check-style: $(STAMP)
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports
 check-types:
 	nice $(BIN)/mypy
 check-clients:
 	$(QUICK) $(CLIENTS) $(addprefix --ignore=,$(IN_MEMORY)) tests/unit/client
 check-members:
 	nice $(QUICK) tests/unit/server
+check-recipes:
+	nice $(QUICK) $(IN_MEMORY)
 check-others:
-	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) $(IN_MEMORY) \
+	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) \
 		$(addprefix tests/,paper scenarios tidy compatibility)
 
-test-timed:
-	$(PYTEST) -m "not long" $(TIMED)
+test-clients: check-clients
+	@$(MAKE) test-newest
 test-old-data:
 	$(PYTEST) -m integration tests/compatibility
+test-torch-then-timed:
+	@$(MAKE) test-torch ONLY="not long"
+	$(PYTEST) -n 2 --dist loadfile -m "not long" $(TIMED)
 test-in-background:
-	@nice -19 $(MAKE) --jobs=2 --output-sync test-simulator compiled docs
+	@nice $(MAKE) --jobs=2 --output-sync test-simulator compiled-units docs
 test-simulator:
 	$(PYTEST) -m "not long" tests/sim tests/properties tests/differential
 
@@ -273,11 +279,13 @@ torch: $(TORCH)/.installed $(TORCHFT)/.installed
 
 compiled: $(COMPILED)/.installed
 
-check-compiled: compiled
+check-compiled: compiled-units compiled-main-job
+compiled-units: compiled
 	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.server.member.build import BUILD; print('tests of the build:', BUILD)"
-	$(ON_COMPILED) -n 2 -m "not integration and not long" -k "not failed_once and not hashes" \
+	$(ON_COMPILED) -m "not integration and not long" -k "not failed_once and not hashes" \
 		tests/sim/test_fixed_seeds.py tests/unit/server/replica/test_digests.py tests/properties/test_plain_puts.py \
 		tests/compatibility
+compiled-main-job: compiled
 	$(BIN)/python examples/main_job.py
 
 test-packages:
@@ -294,11 +302,13 @@ promtool: $(STAMP)
 
 # Environments.
 
-$(STAMP): pyproject.toml constraints.txt
+$(BIN)/pip:
 	@PYTHON=$(PYTHON) tools/install_packages.sh venv
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "raftkv needs Python 3.11 or newer," \
 		"$(PYTHON) is $$($(PYTHON) -V); name another: make PYTHON=python3.12 ..."; exit 1; }
-	@test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
+	@$(PYTHON) -m venv --clear $(VENV)
+
+$(STAMP): pyproject.toml constraints.txt | $(BIN)/pip
 	$(BIN)/pip install $(PIP_OPTIONS) --constraint constraints.txt -e '.[dev]'
 # Plain paths: setuptools' own finder costs each start of Python 30 ms. jepsen-like is found here, never packaged.
 	@printf '%s\n' '$(CURDIR)' '$(CURDIR)/cli' '$(CURDIR)/jepsen-like' | tee >/dev/null \
@@ -307,9 +317,13 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(BIN)/python -m compileall -q raftkv cli jepsen-like
 	@touch $@
 
-# Most of its modules are never imported, so only the others are compiled.
-$(TORCH)/.installed: $(STAMP)
+# This needs only pip, so it runs beside the installation of the rest.
+$(TORCH)/.unpacked: | $(BIN)/pip
 	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	@touch $@
+
+# Most of its modules are never imported, so only the others are compiled.
+$(TORCH)/.installed: $(TORCH)/.unpacked $(STAMP)
 	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch.distributed.run"
 	@touch $@
 
@@ -333,7 +347,7 @@ $(BENCH)/$(BASE)/.installed: | $(STAMP)
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
 INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --upgrade --target $(TORCHFT)
-$(TORCHFT)/.installed: $(STAMP)
+$(TORCHFT)/.installed: | $(BIN)/pip
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
 	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
