@@ -109,9 +109,9 @@ def test_a_task_that_has_crashed_a_whole_worker_of_processes_does_not_come_a_thi
 def test_a_stopped_worker_loses_its_messages_and_does_not_start_them_afterwards(make_cluster, start, tmp_path):
     cluster = make_cluster(size=1).start()
     app, notes = make_app(cluster.endpoints), str(tmp_path / "notes")
-    worker = start(cluster, "solo")
     app.tasks["block"].delay(notes, 3)
     app.tasks["load"].apply_async((notes, ""), countdown=3)
+    worker = start(cluster, "solo", waits=False)  # it finds both: while `block` runs, it would take no other
     with raftkv.Client(cluster.endpoints, timeout=20) as kv:
         wait_until(lambda: kv.count("celery/u/") == 2, "both to be taken", deadline_s=WAIT_S)
         worker.process.send_signal(signal.SIGSTOP)
