@@ -166,7 +166,6 @@ def test_the_loop_of_the_parent_is_refused_in_a_forked_child(cluster):
         runner.run(kv.close())
 
 
-@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_a_client_that_is_never_closed_leaves_no_task(cluster):
     """As in notebooks and scripts: asyncio.run cancels what runs."""
 
@@ -177,8 +176,8 @@ def test_a_client_that_is_never_closed_leaves_no_task(cluster):
         await kv.watch("k").started()
         return asyncio.get_running_loop()
 
-    assert not asyncio.all_tasks(asyncio.run(main()))
-    gc.collect()
+    # In a child, because the lease keeps the client alive: its socket would be reported in whichever test runs then.
+    assert in_child(lambda: len(asyncio.all_tasks(asyncio.run(main())))) == 0
 
 
 def test_a_watch_survives_that_all_tasks_are_cancelled(cluster):

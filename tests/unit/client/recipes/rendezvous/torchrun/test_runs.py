@@ -260,6 +260,7 @@ async def test_a_node_that_dies_before_a_round_costs_only_the_time_to_notice(wor
 async def test_a_round_waits_for_workers_that_are_slow_to_stop(world):
     job, a, b = await running(world, (1, 3), "ab")
     a.stops_in_s = 25
+    await asyncio.sleep(3)  # the coordinator writes one note a second, and c would report before its turn
     c = job.start("c")
     await asyncio.sleep(20)
     assert states(await job.shown()) == [("a", "stopping"), ("b", "waiting"), ("c", "waiting")]
