@@ -983,8 +983,10 @@ def documents(address, paths):
     return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
 
 
-SHARED_KEYS = re.compile(r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended)")
-"""Those of the queues that write_data.py fills. Whether the three others are written depends on timing."""
+SHARED_KEYS = re.compile(
+    r"(train|fleet|teams|merges|letters|celery|lab/jobs)/(?!idle/|lookout|tended|raftkv\.usage/day/)"
+)
+"""Those of the queues that write_data.py fills. Whether the four others are written depends on timing or on chance."""
 
 
 def written_keys(address):

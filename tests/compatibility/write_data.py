@@ -45,8 +45,10 @@ from typing import Any, Iterable, Iterator, Mapping, NoReturn
 
 import raftkv
 
-# After the import of raftkv, so that the interpreter of another release has its own.
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+# After the import of raftkv, so that the interpreter of another release has its own. Not when a test imports this file:
+# its members would run the checkout instead of the compiled build.
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from tests.compatibility.common import (
     CLIENT_PORTS,

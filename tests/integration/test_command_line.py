@@ -71,6 +71,8 @@ def test_put_get_del(healthy):
 
 
 def test_the_short_way_of_get_prints_the_same(healthy, kv, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
+        monkeypatch.delenv(name)  # any other setting leads to the usual way
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     values = {f"short-{size}": os.urandom(size) for size in (0, 1, 31, 32, 255, 256, 65_000)}
     for key, value in values.items():
