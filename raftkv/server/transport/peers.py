@@ -82,6 +82,7 @@ class Link:
     def __init__(self, node_id: NodeId, address: str, owner: "PeerTransport") -> None:
         self.node_id = node_id
         self.name = ""  # of the peer; empty until it is known
+        self.answered_name = ""  # in the peer's last Hello
         self.statistics = PeerStatistics(address)
         self._owner = owner
         self.identity = owner.identity
@@ -200,6 +201,10 @@ class Link:
 
     async def _connect(self) -> "LinkConnection":
         """A connection after its handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
+        # An outdated membership can have two members at one address. The one that is there would close the connection
+        # of the other link in favour of this attempt, and at last report that this member runs twice.
+        if (other := self._owner.link_connected_to(self.statistics.address)) is not None:
+            raise ClusterMismatch(self._mismatch(other.answered_name, other.node_id))
         sock = await self._dial()
         connection = LinkConnection(self)
         starting = asyncio.ensure_future(self._start(connection, sock))
@@ -298,10 +303,14 @@ class Link:
         logger.info("connected to peer %s", self._peer)
         self._owner.on_link_up(self.node_id)
 
+    def _mismatch(self, name: str, node_id: NodeId) -> str:
+        return f"member {name!r} ({node_id:x}) answers there, not member {self.node_id:x}"
+
     def check_hello(self, hello: Hello, transport: asyncio.BaseTransport) -> str | None:
         """The reason to reject the member that answered; None if it is the expected one."""
         if hello.node_id != self.node_id:
-            return f"member {hello.name!r} ({hello.node_id:x}) answers there, not member {self.node_id:x}"
+            return self._mismatch(hello.name, hello.node_id)
+        self.answered_name = hello.name
         tls = self._owner.tls
         if (
             tls is not None
@@ -570,6 +579,13 @@ class PeerTransport:
         """Whether there is a connection to the peer."""
         link = self._links.get(node_id)
         return link is not None and link.statistics.connected
+
+    def link_connected_to(self, address: str) -> Link | None:
+        """The link that has a connection to this address."""
+        for link in self._links.values():
+            if link.statistics.connected and link.statistics.address == address:
+                return link
+        return None
 
     def advertised_addresses(self) -> dict[NodeId, str]:
         """The addresses that connected peers announced. For a member that has moved, they are newer than the log."""

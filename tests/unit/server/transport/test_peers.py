@@ -440,6 +440,22 @@ def test_another_member_at_the_address_is_refused(run: Run) -> None:
     run(scenario())
 
 
+def test_the_link_to_a_replaced_member_does_not_displace_that_to_its_successor(run: Run) -> None:
+    """A member that has lost its store knows an old membership, and the leader of today."""
+
+    async def scenario() -> None:
+        one, two = Member(1), Member(2)
+        async with members(one, two, connect=False):
+            one.transport.set_peers({2: two.address})
+            await until(lambda: one.transport.is_connected(2))
+            established = two.transport._listener.established[1]
+            one.transport.set_peers({2: two.address, 3: two.address})
+            await until(lambda: "'n2' (2) answers there, not member 3" in one.transport.statistics()[3].last_error)
+            assert two.transport._listener.established.get(1) is established
+
+    run(scenario())
+
+
 GARBAGE = [
     b"GET / HTTP/1.1\r\n\r\n",
     b"\x16\x03\x01\x02\x00" + b"\x00" * 200,
