@@ -40,8 +40,6 @@ def from_base64(text: str) -> str:
 
 def error_of(answer: Mapping[str, Any]) -> ClientError:
     """The error of an answer with a code."""
-    if answer.get("code") == "unreachable":  # a process that is no member yet refuses every route in raftkv's own form
-        return ClientError(f"unreachable: {answer['message']}"[:200], may_have_happened=False)
     code, words = int(answer.get("code", 2)), str(answer.get("message") or answer.get("error") or answer)
     unknown = code in UNKNOWN_CODES and not any(known in words for known in SURELY_NOT)
     return ClientError(f"{code}: {words}"[:200], may_have_happened=unknown)
