@@ -195,6 +195,8 @@ class Agent:
                 self._check_place_may_come(run, monotonic() - behind_since)
                 deadline, every_s, state_at_timeout = Deadline(self.settings.join_s), float("inf"), ""
             else:
+                if behind:  # the round has just ended, and the coordinator's note may still be that of a running one
+                    report_at = max(report_at, monotonic() + FIRST_REPORT_S)
                 behind, every_s, report_at = "", REPORT_EVERY_S, min(report_at, monotonic() + REPORT_EVERY_S)
             # The other nodes have the same timeout, and leave at about the same time. Read who is missing just before,
             # so that the error does not name those nodes, too. The coordinator may have left, and its note with it.

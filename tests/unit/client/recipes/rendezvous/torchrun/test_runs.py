@@ -256,11 +256,13 @@ async def test_a_node_that_dies_before_a_round_costs_only_the_time_to_notice(wor
     assert await job.group_of(*alive, seconds=10) == number
 
 
+@pytest.mark.parametrize("later_s", [0, 0.1, 0.2, 0.3, 3])
 @scenario
-async def test_a_round_waits_for_workers_that_are_slow_to_stop(world):
+async def test_a_round_waits_for_workers_that_are_slow_to_stop(world, later_s):
+    """The coordinator writes one note a second. A node that comes just after one must not take it for silent."""
     job, a, b = await running(world, (1, 3), "ab")
     a.stops_in_s = 25
-    await asyncio.sleep(3)  # the coordinator writes one note a second, and c would report before its turn
+    await asyncio.sleep(later_s)
     c = job.start("c")
     await asyncio.sleep(20)
     assert states(await job.shown()) == [("a", "stopping"), ("b", "waiting"), ("c", "waiting")]
