@@ -8,6 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import TransferRefused
+from raftkv.server.storage import json_files
 from raftkv.wire import protocol
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
@@ -49,12 +50,19 @@ def test_the_preferred_member_gets_the_office_back(make_cluster):
     check_everywhere(cluster, ledger)
 
 
+def has_saved_its_cluster(node):
+    """The cluster's id and both peers. The answer to the status shows that the last of these writes is synced."""
+    member, peers = (json_files.read(node.data_directory / name) for name in ("member.json", "peers.json"))
+    return member["cluster_id"] and len(peers) >= 2 and node.status()
+
+
 def test_a_leader_with_a_stalled_disk_hands_over_and_says_so(make_cluster):
     """An fsync that takes four seconds where half of one is allowed: in the log, in the status,
     in /metrics, and away.
     """
     cluster = make_cluster(environment={"RAFTKV_FSYNC_STALL_MS_MAX": "500"}).start()
     leader = cluster.leader()
+    wait_until(lambda: has_saved_its_cluster(leader), "the files that a new member writes in its event loop")
     try:
         fault = SyncFault(leader.daemon, "delay_enter=4000000", cluster.directory)
     except DiskFaultUnavailable as error:
@@ -103,6 +111,7 @@ def test_transfers_that_cannot_succeed_are_refused_with_numbers(make_cluster, cl
         kv.member_add("n8", closed_address, learner=True)
     assert refusal_to(leader, "nobody") == "there is no member 'nobody'"
     assert refusal_to(leader, "n8") == "member n8 has no vote in the configuration, so it cannot lead"
+    wait_until(lambda: has_saved_its_cluster(lagging), "the files that a new member writes in its event loop")
     try:
         fault = SyncFault(lagging.daemon, "delay_enter=4000000", cluster.directory)
     except DiskFaultUnavailable as error:
