@@ -38,8 +38,7 @@ check: $(STAMP) ## layers, types, style, unit tests, and what releases offered; 
 # What only computes runs beside what mostly waits, with a lower priority.
 test: ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
 	@$(MAKE) --jobs setup check-style test-packages newest torch promtool
-	@$(MAKE) --jobs --output-sync test-clients $(COMPUTING_CHECKS)
-	@$(MAKE) --jobs test-processes test-in-background
+	@$(MAKE) --jobs test-in-foreground test-in-background
 	@$(MAKE) compiled-main-job
 
 test-processes: test-packages promtool ## the part of `test` that starts real processes
@@ -243,6 +242,9 @@ check-others:
 	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) \
 		$(addprefix tests/,paper scenarios tidy compatibility)
 
+test-in-foreground:
+	@$(MAKE) --jobs --output-sync test-clients $(COMPUTING_CHECKS)
+	@$(MAKE) test-processes
 test-clients: check-clients
 	@$(MAKE) test-newest
 test-old-data:
@@ -251,7 +253,7 @@ test-torch-then-timed:
 	@$(MAKE) test-torch ONLY="not long"
 	$(PYTEST) -n 2 --dist loadfile -m "not long" $(TIMED)
 test-in-background:
-	@nice $(MAKE) --jobs=2 --output-sync test-simulator compiled-units docs
+	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units docs
 test-simulator:
 	$(PYTEST) -m "not long" tests/sim tests/properties tests/differential
 
@@ -282,8 +284,8 @@ compiled: $(COMPILED)/.installed
 check-compiled: compiled-units compiled-main-job
 compiled-units: compiled
 	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.server.member.build import BUILD; print('tests of the build:', BUILD)"
-	$(ON_COMPILED) -m "not integration and not long" -k "not failed_once and not hashes" \
-		tests/sim/test_fixed_seeds.py tests/unit/server/replica/test_digests.py tests/properties/test_plain_puts.py \
+	$(ON_COMPILED) -m "not integration and not long" tests/sim/test_fixed_seeds.py::test_three_seeds_with_everything \
+		tests/unit/server/replica/test_digests.py tests/properties/test_plain_puts.py \
 		tests/compatibility
 compiled-main-job: compiled
 	$(BIN)/python examples/main_job.py
