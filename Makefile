@@ -49,7 +49,7 @@ test-processes: test-packages promtool ## the part of `test` that starts real pr
 # What a signal handler can interrupt, and what an annotation means, change with the interpreter.
 NEWEST ?= python3.14
 OTHER := $(VENV)/$(notdir $(NEWEST))
-test-newest: newest ## the part of `test` on Python 3.14: the client and the main job (NEWEST=python3.13 for another)
+test-newest: newest ## the client's tests and the main job on Python 3.14 (NEWEST=python3.13 for another)
 	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
 	elif test -x $(BIN)/$(notdir $(NEWEST)); then echo "$(NEWEST) runs all other tests, too"; \
 	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi
@@ -68,10 +68,11 @@ clean: ## remove what was built, the virtual environment included
 
 ##@ Long
 
-test-long: $(STAMP) network-tools ## long variations of what `test` runs, and every planted bug; half an hour
+test-long: $(STAMP) network-tools ## long variations of what `test` runs, and every planted bug; an hour
 	$(LONG_PYTEST) $(PARALLEL) -m long tests/unit tests/sim tests/properties tests/differential
 	$(LONG_PYTEST) $(PARALLEL) -m "long and not patroni" tests/integration tests/jepsen tests/etcd_clients
 	@$(MAKE) test-torch ONLY=long
+	@$(MAKE) test-newest
 
 MINUTES ?= 60
 sim: $(STAMP) ## simulated clusters from fresh seeds (MINUTES=60 FLAGS="--data --leases")
@@ -245,8 +246,9 @@ check-others:
 test-in-foreground:
 	@$(MAKE) --jobs --output-sync test-clients $(COMPUTING_CHECKS)
 	@$(MAKE) test-processes
+# The recipes run in virtual time and without signals, so only `test-long` repeats them on the newest Python.
 test-clients: check-clients
-	@$(MAKE) test-newest
+	@$(MAKE) test-newest NOT_REPEATED=tests/unit/client/recipes
 test-old-data:
 	$(PYTEST) -m integration tests/compatibility
 test-torch-then-timed:
@@ -274,7 +276,8 @@ test-other:
 	@echo "the client's tests and the main job on $$($(OTHER)/bin/python -VV)"
 	$(OTHER)/bin/pytest -q $(CLIENTS) -m "not integration and not long" -W "ignore:It looks like" \
 		$(addprefix --ignore=tests/unit/client/test_,constructor_types.py opentelemetry.py) \
-		--ignore=tests/unit/wire/http2 $(addprefix tests/unit/,client common/test_shielded.py server/replica wire)
+		$(addprefix --ignore=,tests/unit/wire/http2 $(NOT_REPEATED)) \
+		$(addprefix tests/unit/,client common/test_shielded.py server/replica wire)
 	$(OTHER)/bin/python examples/main_job.py
 
 torch: $(TORCH)/.installed $(TORCHFT)/.installed
