@@ -79,7 +79,8 @@ def stack():
 @pytest.fixture
 def start_etcd(stack):
     def start(**flags):
-        return stack.enter_context(EtcdCluster(EtcdOptions(size=1, flags={**QUICK, **flags}))).start().nodes[0]
+        flags = {**QUICK, "log-level": "info", **flags}  # `stop` reads the log
+        return stack.enter_context(EtcdCluster(EtcdOptions(size=1, flags=flags))).start().nodes[0]
 
     return start
 
@@ -101,7 +102,8 @@ def save(endpoint, path, *flags):
 
 
 def stop(etcd):
-    """Returns its database."""
+    """Returns its database. etcd serves clients before it handles SIGTERM, which until then kills it."""
+    etcd.process.wait_logged("notifying init daemon")
     etcd.process.send(signal.SIGTERM)
     etcd.process.wait_exit(60)
     return etcd.data_directory / "member" / "snap" / "db"
