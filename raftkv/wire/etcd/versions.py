@@ -10,6 +10,7 @@ CLUSTER_VERSION: Final = "3.7.0"
 CLUSTER_MINOR_VERSION: Final = CLUSTER_VERSION.rpartition(".")[0]
 STORAGE_VERSION: Final = "3.7.0"
 NOT_DECIDED: Final = "not_decided"  # the version of a cluster without a bootstrap record
+GATEWAY_PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")  # the paths of the JSON gateway, by version of the API
 
 
 def version_document(*, is_founded: bool, own_version: str) -> dict[str, str]:

@@ -38,13 +38,14 @@ from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.etcd.statuses import UNAVAILABLE
+from raftkv.wire.etcd.versions import GATEWAY_PREFIXES
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import MEMBERS, STATUS
 
 logger = logging.getLogger("raftkv.daemon.http.server")
 
 ALLOWED_METHODS: Final = ("GET", "HEAD")
-GRPC_UNAVAILABLE: Final = 14
 KEEP_ALIVE_S: Final = 75.0
 NEXT_REQUEST_S: Final = 0.5
 FINISH_S_MAX: Final = 1.5
@@ -165,8 +166,8 @@ def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
             return web.Response(text=f"[-]ready failed: {reason()}\n", status=503)
         if check == ["health"]:
             return _json({"health": "false", "reason": reason()}, 503)
-        if check in (["v3"], ["v3beta"], ["v3alpha"]):  # clients of etcd's gateway expect a number of gRPC
-            return _json({"error": reason(), "code": GRPC_UNAVAILABLE, "message": reason()}, 503)
+        if request.path.startswith(GATEWAY_PREFIXES):  # clients of etcd's gateway expect a number of gRPC
+            return _json({"error": reason(), "code": UNAVAILABLE, "message": reason()}, 503)
         return error_response(503, "unreachable", reason())
 
     return _new_server(handle, None, lambda: BODY_BYTES_MAX)

@@ -7,7 +7,7 @@ Procedure. Streams are in streams.py.
 
 import asyncio
 from contextlib import nullcontext
-from typing import Any, Final, Mapping, TypeAlias
+from typing import Any, Mapping, TypeAlias
 
 from aiohttp import web
 from google.protobuf.message import Message
@@ -25,9 +25,8 @@ from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address, split_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, Status
+from raftkv.wire.etcd.versions import GATEWAY_PREFIXES
 from raftkv.wire.identity import Caller
-
-PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
 
 Answer: TypeAlias = Message | LongRange | Status
 
@@ -46,7 +45,7 @@ class Gateway:
 
     def serves(self, request: web.BaseRequest) -> bool:
         """Whether the path belongs to the gateway, even if no method has it."""
-        return request.path.startswith(PREFIXES)
+        return request.path.startswith(GATEWAY_PREFIXES)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request whose path `serves` accepted."""
