@@ -108,6 +108,7 @@ class LmdbKeyspace:
         self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
         self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
         self._writes_before_round = 0  # of the scrub
+        self._is_scrubbing = False  # the scrub may have read pages from the disk that it has not found whole
         self._used_bytes: int | None = None  # each tick asks for it, and it changes only with the read transaction
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
         existed = os.path.exists(path)
@@ -167,7 +168,8 @@ class LmdbKeyspace:
             value = self._get(key[:SHARED_KEY_BYTES] if is_shared else key, None, self._tables[table])
         except lmdb.Error as error:
             raise _store_error(error, self.path) from error
-        if perf_counter() - began > _FROM_MEMORY_SECONDS_MAX or self._foreign_writes != self._compared_writes:
+        is_slow = perf_counter() - began > _FROM_MEMORY_SECONDS_MAX
+        if is_slow or self._is_scrubbing or self._foreign_writes != self._compared_writes:
             self._check_read(table, key, key, beside=0)
         return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
 
@@ -181,7 +183,8 @@ class LmdbKeyspace:
             following: bytes | None = cursor.key() if cursor.set_range(start[:SHARED_KEY_BYTES]) else None
         except lmdb.Error as error:
             raise _store_error(error, self.path) from error
-        if perf_counter() - began > _FROM_MEMORY_SECONDS_MAX or self._foreign_writes != self._compared_writes:
+        is_slow = perf_counter() - began > _FROM_MEMORY_SECONDS_MAX
+        if is_slow or self._is_scrubbing or self._foreign_writes != self._compared_writes:
             self._check_read(table, start, start)
         if following is not None and len(following) == SHARED_KEY_BYTES:
             return not self.keys(table, start, end, 1)[0]
@@ -212,13 +215,14 @@ class LmdbKeyspace:
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
         """Compare the pages behind the last answer with their checksums, if they can be wrong. Raises Corruption.
 
-        They can if the disk was read for the answer, or another program has written to the file. All others were
-        compared before, and the scrub does it again. See `read_between` for the arguments.
+        They can if the disk was read for the answer, another program has written to the file, or the scrub is reading
+        pages into memory. All others were compared before, and the scrub does it again. See `read_between` for the
+        arguments.
         """
         self._notice_foreign_writes()
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
-        if is_trusted or self._sums is None:
+        if (is_trusted and not self._is_scrubbing) or self._sums is None:
             return
         try:
             self._sums.check_between(self._trees, TABLE_NAMES[table], start, end, beside=beside, values=values)
@@ -367,6 +371,7 @@ class LmdbKeyspace:
                     self._writes_before_round = self._foreign_writes
                     with self._committing:
                         sums.check_metas()
+                self._is_scrubbing = True  # it stays set after damage, because answers go on until the member stops
                 if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
                     # Not always damage: a commit may have replaced the page meanwhile, and the next one may have used
                     # it.
@@ -376,6 +381,7 @@ class LmdbKeyspace:
                         raise sums.damage(page)
             except OSError as error:
                 raise disk_error(error, self.path) from error
+            self._is_scrubbing = False
             next_page = first_page + pages_max
             if next_page < sums.pages:
                 return next_page

@@ -232,6 +232,35 @@ def test_what_the_disk_returns_or_others_write_is_compared_before_it_is_an_answe
     keyspace.close()
 
 
+def test_damage_that_the_scrub_has_read_from_the_disk_is_no_answer(tmp_path, monkeypatch):
+    """The page is in memory from then on, so no read notices by itself that it has come from the disk."""
+    path = tmp_path / "store.lmdb"
+    keyspace = LmdbKeyspace.open(str(path), LIMITS)
+    keyspace.commit([TableChange(HEAD, [(b"a", b"precious")])])
+    keyspace.renew()
+    damage.flip_bit_on_disk(path, path.read_bytes().index(b"precious"), 0)
+    monkeypatch.setattr(keyspace, "_notice_foreign_writes", lambda: None)  # a disk changes no time of modification
+    keyspace.window(META, b"", None, 1, 100)  # forget the page faults so far
+    compare = page_sums.PageSums.damaged_page
+
+    def check_answers():
+        with pytest.raises(Corruption):
+            keyspace.get(HEAD, b"a")
+        with pytest.raises(Corruption):
+            keyspace.window(HEAD, b"", None, 1, 100)
+
+    def compare_then_answer(*arguments):
+        page = compare(*arguments)
+        check_answers()
+        return page
+
+    monkeypatch.setattr(page_sums.PageSums, "damaged_page", compare_then_answer)
+    with pytest.raises(Corruption):
+        keyspace.check(0, 64)
+    check_answers()
+    keyspace.close()
+
+
 def test_a_crash_between_a_commit_and_its_checksums(tmp_path):
     path = made_store(tmp_path)
     shutil.copy(path + SUMS_SUFFIX, tmp_path / "older")
