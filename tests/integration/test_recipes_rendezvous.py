@@ -331,9 +331,10 @@ def test_as_many_keys_as_a_large_job_has(store):
     keys = [f"default_pg/0//cpu//0/rank/{number}" for number in range(8_192)]
     values = [key.encode() * 8 for key in keys]
     store.multi_set(keys, values)
-    store.wait(keys)
+    timeout_s = 5 * TIMEOUT_S  # on etcd, the wait takes 16,384 requests
+    store.wait(keys, timeout_s)
     assert store.check(keys)
-    assert store.multi_get(keys) == values
+    assert store.multi_get(keys, timeout_s) == values
     assert run(store._async._read(keys)) == values, "as the proxy reads them"
 
 
