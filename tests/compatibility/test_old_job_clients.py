@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -131,12 +132,49 @@ def test_each_job_is_done_once(old, new, release):
     thread.start()
     thread.join()
     done_by_old = old.end()
+    assert isinstance(done_by_old, list), done_by_old
     assert done and done_by_old, "both had work"
     assert sorted([*done, *done_by_old]) == sorted(job.id for job in new.list())
     assert for_new[0].id in done, "the old worker has no GPU"
     if release == old_version.FIRST_RELEASE:
         assert {job.id for job in for_new} <= {*done}, "the old client does not know what these ask for"
     assert {job.state for job in new.list()} == {"succeeded"}
+
+
+def wait_in(job_id, old, cluster):
+    """The first release takes a job with resources for one that needs very many workers, and waits for them."""
+    old.begin("claim", 60)
+    with raftkv.Client(cluster.endpoints) as kv:
+        wait_until(lambda: kv.get_prefix(f"train/c/{job_id}/"), "the claim of the old worker")
+
+
+@pytest.mark.parametrize("asks", [{"resources": {"gpu": 1}}, {"progress_limit": 60}])
+@pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
+def test_an_old_worker_that_waits_in_a_job_does_not_run_it_too(old, new, cluster, asks):
+    new.submit("x", job_id="for-new", **asks)
+    new.submit("x", job_id="for-any")
+    wait_in("for-new", old, cluster)
+    with new.claim(5) as claim:
+        assert claim.id == "for-new"
+        assert old.end() == ["for-any", "running"]
+
+
+@pytest.mark.parametrize("release", [old_version.FIRST_RELEASE], indirect=True)
+def test_an_old_worker_is_none_of_several_that_need_resources(old, new, cluster):
+    new.submit("x", job_id="for-new", workers=2, resources={"gpu": 1})
+    wait_in("for-new", old, cluster)
+    with pytest.raises(raftkv.NotAcquired):
+        new.claim(0)
+    with (
+        raftkv.Client(cluster.endpoints) as kv,
+        kv.jobs("train", worker="other", resources={"gpu": 1}) as other,
+        ThreadPoolExecutor() as pool,
+    ):
+        claims = list(pool.map(lambda jobs: jobs.claim(20), (new, other)))
+        assert sorted((claim.id, claim.rank) for claim in claims) == [("for-new", 0), ("for-new", 1)]
+        assert sorted(new.show("for-new").owners) == ["new", "other"]
+        new.submit("x", job_id="for-any")
+        assert old.end() == ["for-any", "running"]
 
 
 def test_each_changes_the_jobs_of_the_other(old, new, release):

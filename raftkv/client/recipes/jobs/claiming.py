@@ -366,6 +366,13 @@ class JobClaimer:
         conditions += map(is_claim, claims[:COMPARED_MAX])
         if not claims:  # with other claims, `_join` has checked that only their workers are at work
             conditions.append(self._table.is_nobody_at_work(job.id))
+        if job._has_demand:
+            # A worker of version 0.1 may wait in the job. It would run the job too if it still had its claim.
+            unchanged, deletes = await self._table.end_claims_except(job.id, {key, *(claim.key for claim in claims)})
+            conditions += unchanged
+            also = [*also, *deletes]
+            if deletes and job.workers == 1:  # the start of a job for several workers wakes them anyway
+                also = [*also, wake_workers(self._prefix)]
         try:
             written = await self._table.write(job, begun, *conditions, also=[*self._claim_puts(job, key, lease), *also])
             if written is not None:
@@ -382,6 +389,21 @@ class JobClaimer:
             await self._withdraw_after(error, job, key, lease)
             raise
         return None
+
+    async def counted_claims(
+        self, job: Job, claims: Sequence[KeyValue], at_work: Sequence[KeyValue] | None = None
+    ) -> Sequence[KeyValue]:
+        """The claims of a queued job without those of workers of version 0.1, if these must not run the job.
+
+        Only such workers neither register nor write a key in `u/`. `at_work` are those keys, if they were read already.
+        """
+        if not claims or not job._has_demand:
+            return claims
+        at_work = await self._table.at_work(job.id) if at_work is None else at_work
+        leases = {entry.lease for entry in at_work}
+        if any(claim.lease not in leases for claim in claims):
+            leases |= await self._workers.registered()
+        return [claim for claim in claims if claim.lease in leases]
 
     def _claim_puts(self, job: Job, key: bytes, lease: LeaseHandle) -> list[Put]:
         worker, lease_id = self.worker.encode(), lease.id
@@ -456,7 +478,8 @@ class JobClaimer:
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
             if job is None or job.state != QUEUED:
                 return None
-            claims = await self._table.all_claims(job.id, found, done.revision)
+            claims: Sequence[KeyValue] = await self._table.all_claims(job.id, found, done.revision)
+            claims = await self.counted_claims(job, claims, None if at_work.more else at_work.kvs)
             earlier = {entry.create_revision for entry in at_work.kvs} - {claim.create_revision for claim in claims}
             if (earlier or at_work.more) and await self.is_still_worked_on(job, claims):
                 skipped.add_one(entry.key)

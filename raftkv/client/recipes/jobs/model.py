@@ -284,6 +284,11 @@ class Job:
         return self.workers + DEMAND * demand(self._stored_resources, needs_new_worker=is_new)
 
     @property
+    def _has_demand(self) -> bool:
+        """Whether workers of version 0.1 must not run the job (resources.py)."""
+        return self.index_workers > DEMAND
+
+    @property
     def _stored_resources(self) -> dict[str, Any]:
         return {**self.resources, COUNTS_FAILURES: 1} if self.max_failures else self.resources
 

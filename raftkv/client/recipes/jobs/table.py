@@ -506,16 +506,22 @@ class JobTable(JobReader):
         """The conditions and the operations by which a change deletes the claims of a job, and no other key."""
         if claims is not None and len(claims) <= 1:
             return [], [Delete(claim.key) for claim in claims]
+        return await self.end_claims_except(job_id, set())
+
+    async def end_claims_except(self, job_id: str, kept: set[bytes]) -> tuple[Sequence[Compare], Sequence[Operation]]:
+        """Like `_end_claims`, but reads the claims, and spares the keys in `kept`, which the change may also write."""
         # Each new claim also writes the document, so the change fails if there are more claims than were read here.
         prefix = self.claims_prefix(job_id)
         found = await self.kv.range(prefix=prefix, keys_only=True)
-        runs = [list(run) for are_claims, run in groupby(found.kvs, self._is_claim) if are_claims]
+        ended = {entry.key for entry in found.kvs if self._is_claim(entry)} - kept
+        keys = sorted(kept.union(entry.key for entry in found.kvs))
+        runs = [list(run) for are_ended, run in groupby(keys, lambda key: key in ended) if are_ended]
         if all(len(run) == 1 for run in runs):
-            return [], [Delete(run[0].key) for run in runs]
+            return [], [Delete(run[0]) for run in runs]
         # A job can have more workers than a transaction has operations, so delete the claims as ranges. The condition
         # ensures that no other key was created in these ranges meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
-        return [no_new_key], [Delete(run[0].key, run[-1].key + b"\0") for run in runs]
+        return [no_new_key], [Delete(run[0], run[-1] + b"\0") for run in runs]
 
     def _new_timers(self, old: Job | None, new: Job) -> dict[bytes, float]:
         """The timer keys that a change creates for limits, delays and `cron`, each with its duration in seconds."""

@@ -230,6 +230,10 @@ class WorkerTable:
         workers = self._by_lease((await self._read(b"v/"))[0]).values()
         return sorted(one.name for one in workers if machine_of(one.name) == machine and not one.obeys_drains)
 
+    async def registered(self) -> set[int]:
+        """The leases of the registered workers."""
+        return set(self._by_lease((await self._read(b"v/"))[0]))
+
     async def census(self, resources: Mapping[str, Any]) -> Census:
         """Count the workers with these resources that have a claim, are idle or are expected back, unless drained."""
         # Any worker can do a job without resources, also one of version 0.1, which does not register.

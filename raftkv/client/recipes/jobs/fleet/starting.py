@@ -133,7 +133,7 @@ class Start:
             at_start += also
         else:
             self._is_shared = True
-            claims = await table.claims(job.id)
+            claims = await claimer.counted_claims(job, await table.claims(job.id))
             if await claimer.is_still_worked_on(job, claims):
                 return
             rank = Put(self._keys.rank(job.id, key), pack(self._rank), lease=lease.id)
