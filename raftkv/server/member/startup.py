@@ -67,10 +67,12 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    if recovered.damage is not None and is_alone and not damage.loses_nothing(files, store.applied_index):
+    # Judged by the store's index, as `damage.remains` does. The start of the new log can give another answer.
+    may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
+    if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
 
-    wal = _open_log(files, recovered, configuration, limits)
+    wal = _open_log(files, recovered, configuration, limits, may_lose_entries=may_lose_entries)
     try:
         start_index, start_term, entries = recovered.log_start_index, recovered.log_start_term, recovered.entries
         if not lacks_store and not _contains(recovered, store.applied_index, store.applied_term):
@@ -95,7 +97,9 @@ def open_state(
     return wal, recovered, saved
 
 
-def _open_log(files: LogFiles, recovered: Recovered, configuration: Configuration, limits: Limits) -> Wal:
+def _open_log(
+    files: LogFiles, recovered: Recovered, configuration: Configuration, limits: Limits, *, may_lose_entries: bool
+) -> Wal:
     if recovered.damage is None:
         wal, _ = Wal.resume(files, limits)
     else:
@@ -107,7 +111,7 @@ def _open_log(files: LogFiles, recovered: Recovered, configuration: Configuratio
         # If entries may be lost, the damaged log stays until the core has something to save. That takes a member that
         # has won a pre-vote without this one. Otherwise the new log is written now: the last frame that was read may
         # not be durable.
-        if recovered.damage is not None and damage.loses_nothing(files, recovered.log_start_index):
+        if recovered.damage is not None and not may_lose_entries:
             wal.sync()
     except Exception:
         wal.close()

@@ -158,6 +158,28 @@ def test_damage_behind_the_store_costs_the_vote_until_an_entry_of_a_later_term(i
     assert start(disk, 20)[1].lacks_before == 0
 
 
+@pytest.mark.parametrize("applied_index", [0, 1], ids=["without a store", "with a store from before the log"])
+def test_a_log_stays_while_the_member_waits_for_a_store_and_for_the_entries_behind_the_damage(applied_index):
+    """The frames behind the damage go on at the log's start, but only a frame before the damage says where that is."""
+    wal, disk = create()
+    save(wal, WRITTEN[:2], HardState(TERM, VOTE, 0))
+    wal.compact(2, TERM)
+    save(wal, [], HardState(TERM, VOTE, 2))
+    save(wal, WRITTEN[2:4])
+    (path,) = segment_paths(disk)
+    without_entries = frame_offsets(disk.contents(path))[-3]
+    disk.damage(path, without_entries + frame.HEADER_BYTES, b"rotten")
+    before = lasting(disk)
+    for _ in range(3):
+        wal, saved = start(disk, applied_index)
+        assert (saved.lacks_store, saved.lacks_before, saved.log_start_index, saved.entries) == (True, TERM + 1, 2, [])
+        wal.close()
+        assert disk.files().get(path) == before[path], "the only copy of entries 3 and 4"
+
+    save(start(disk, applied_index)[0], [], HardState(TERM + 2, 0, 2))
+    assert disk.contents(path + DAMAGED_SUFFIX) == before[path]
+
+
 def test_a_lost_newest_segment_costs_the_vote():
     disk = written_log()
     disk.unlink(segment_paths(disk)[-1])
