@@ -25,7 +25,7 @@ class LoopDisk:
     def __init__(self, path: Path, size_bytes: int) -> None:
         if os.geteuid() != 0:
             raise DiskFaultUnavailable("loop mounts need root")
-        for tool in ("mkfs.ext4", "mount", "umount"):
+        for tool in ("mkfs.ext4", "mount", "umount", "losetup"):
             if shutil.which(tool) is None:
                 raise DiskFaultUnavailable(f"{tool} is not installed")
         self.path = path
@@ -62,6 +62,12 @@ class LoopDisk:
         finally:
             os.close(directory)
         _run("umount", str(self.path))
+        if _run("losetup", "--associated", str(self._image)):
+            # Another program's mount namespace has a copy of the mount, and `mount` would return to that stopped file
+            # system. Another file gets another loop device.
+            copy = self._image.with_suffix(".copy")
+            _run("cp", "--sparse=always", str(self._image), str(copy))
+            copy.replace(self._image)
         self._mount()
 
     def close(self) -> None:
@@ -72,7 +78,8 @@ class LoopDisk:
         self._image.unlink(missing_ok=True)
 
 
-def _run(*command: str) -> None:
+def _run(*command: str) -> str:
     done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     if done.returncode != 0:
         raise DiskFaultUnavailable(f"{command[0]}: {done.stderr.strip()}")
+    return done.stdout
