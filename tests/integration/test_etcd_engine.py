@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Iterator
 
+import grpc.aio
 import pytest
 
 import raftkv
@@ -235,6 +236,42 @@ async def test_asyncio(endpoints: str) -> None:
     async with asyncio.timeout(30):  # gRPC ends its own in a turn or two
         while len(asyncio.all_tasks()) > 1:
             await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("call", ["renewal", "wait", "watch"])
+async def test_a_stream_that_grpc_cancels_is_opened_again(one_etcd, monkeypatch, call):
+    """gRPC does so when the connection breaks while it sends a request, and its reader gets CancelledError."""
+    cancelled = asyncio.Event()
+    stream_stream = grpc.aio.StreamStreamMultiCallable.__subclasses__()[0]
+    open_stream = stream_stream.__call__
+
+    def cancel_the_first(*arguments, **options):
+        stream = open_stream(*arguments, **options)
+        if not cancelled.is_set():
+            cancelled.set()
+            stream.cancel()
+        return stream
+
+    monkeypatch.setattr(stream_stream, "__call__", cancel_the_first)
+    async with raftkv.connect(one_etcd.endpoints) as kv, asyncio.timeout(30):
+        lease = await kv.lease_grant(60)
+        key = f"cancelled/{call}"
+        start = (await kv.put("cancelled", "")).revision
+
+        async def use_a_stream():
+            if call == "renewal":
+                return await kv.lease_keep_alive_once(lease.id)
+            if call == "wait":
+                return await kv.wait_for([key], timeout=30)
+            async with kv.watch(key, start_revision=start) as events:
+                return await anext(aiter(events))
+
+        using = asyncio.create_task(use_a_stream())
+        await cancelled.wait()
+        await kv.put(key, "", lease=lease.id)
+        await asyncio.wait([using])
+        assert not using.cancelled() and using.result()
+        await kv.lease_revoke(lease.id)
 
 
 def test_what_etcd_has_not_is_refused(kv: raftkv.Client) -> None:

@@ -1,7 +1,8 @@
 """The dispatcher of the asyncio engine for etcd, on grpc.aio. dispatcher.py has the logic."""
 
 import asyncio
-from typing import Any, AsyncGenerator
+from contextlib import contextmanager
+from typing import Any, AsyncGenerator, Iterator
 
 import grpc.aio
 
@@ -68,22 +69,34 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         stream.add_done_callback(lambda _: has_ended.set())
         return stream
 
-    async def _send(self, step: Send) -> Any:
+    @contextmanager
+    def cancellation_as_error(self) -> Iterator[None]:
+        """Around each wait for gRPC: only a task that was cancelled gets CancelledError.
+
+        gRPC raises it for a call that it has cancelled itself: on a closed channel, and on a stream whose connection
+        breaks while a request is sent. Raises ClientClosed or grpc.RpcError instead.
+        """
         try:
+            yield
+        except asyncio.CancelledError:
+            self.check_open()
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            none = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, none, none, "the connection was lost") from None
+
+    async def _send(self, step: Send) -> Any:
+        with self.cancellation_as_error():
             call = self._start(step)
             return [response async for response in call] if step.rpc.streams else await call
-        except asyncio.CancelledError:
-            self.check_open()  # gRPC cancels the calls of a closed channel
-            raise
 
     async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
         stream = self.open_stream(address, requests, timeout_s)
         try:
-            async for response in stream:
-                yield response
-        except asyncio.CancelledError:
-            self.check_open()
-            raise
+            with self.cancellation_as_error():
+                async for response in stream:
+                    yield response
         finally:
             stream.cancel()
 

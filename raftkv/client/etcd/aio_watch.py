@@ -78,14 +78,15 @@ class EtcdWatches(Watches):
         stream = dispatcher.open_stream(address, [watch_request(watch.command())])
         try:
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
-                async for response in stream:
-                    # Only the first response has a time limit. Later, the keys may simply not change.
-                    timeout.reschedule(None)
-                    watch.receive(watch_answer(response))
-                    watch.lost_at = None
-                    retry.on_served()
-                    if watch.is_full:
-                        await self._let_it_catch_up(watch)
+                with dispatcher.cancellation_as_error():
+                    async for response in stream:
+                        # Only the first response has a time limit. Later, the keys may simply not change.
+                        timeout.reschedule(None)
+                        watch.receive(watch_answer(response))
+                        watch.lost_at = None
+                        retry.on_served()
+                        if watch.is_full:
+                            await self._let_it_catch_up(watch)
         except TimeoutError:
             raise Unreachable("no answer in time") from None
         finally:
