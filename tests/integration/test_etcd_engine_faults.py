@@ -24,6 +24,17 @@ pytestmark = [
 THREADS, TASKS = 6, 12
 
 
+class LeaderStoppedAndRestarted(LeaderStopped):
+    """A leader of etcd 3.5.1 that continues after a pause revokes leases that its successor has renewed (etcd#15247).
+
+    No client can prevent that, so where a pause can outlast the TTL, the leader does not continue.
+    """
+
+    def undo(self, leader):
+        leader.kill()
+        leader.start()
+
+
 @pytest.fixture
 def cluster():
     with OverEtcd(3) as cluster:
@@ -33,7 +44,7 @@ def cluster():
 
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
 async def test_recipe(cluster, name, tmp_path):
-    await run_workloads([name], [LeaderStopped(cluster), LeaderKilled(cluster)], tmp_path, clients=20)
+    await run_workloads([name], [LeaderStoppedAndRestarted(cluster), LeaderKilled(cluster)], tmp_path, clients=20)
 
 
 async def test_patient_clients_notice_nothing(cluster):
