@@ -3,7 +3,8 @@
 Compiled code checks the types of its arguments, calls its own classes and functions directly, and contains the values
 of `Final` numbers. So tests pass real objects to these modules, and a limit that tests change is not `Final`. Their
 classes have neither subclasses elsewhere nor weak references, and a name has one type: also the one after
-`except ... as`.
+`except ... as`. They neither await nor yield in an `except` or `finally` block: the thread would go on handling that
+error in other tasks, and keep it for good as the context of all later ones.
 """
 
 import os

@@ -116,10 +116,13 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
             answer = _run(state, commands[len(answers)])
             answers.append(answer if type(answer) is list else (yield from _run_steps(state, answer)))
         return answers
+    session = None
     try:
         session = _open_session(state, session_id, bool(register), ack_below, user)
     except RaftKVError as error:
-        return (yield from _run_some(state, commands, lambda command: _sequence_of(command) == 0, failure(error)))
+        no_session = failure(error)
+    if session is None:
+        return (yield from _run_some(state, commands, lambda command: _sequence_of(command) == 0, no_session))
     answers = yield from _run_once(state, session, commands)
     state.effects.append(_SESSION_EFFECT.pack(session_id, session.ack_below, session.deadline_ms, len(session.answers)))
     return answers

@@ -162,34 +162,37 @@ class Link:
             self.wake()
 
     async def run(self) -> None:
-        """Connect, and reconnect after errors, until cancelled.
+        """Connect, and reconnect after errors, until cancelled. Then say goodbye."""
+        try:
+            await self._stay_connected()
+        except BaseException as error:
+            ended_by = error
+        await self._end()
+        raise ended_by
 
-        An error is logged when it differs from the last one.
-        """
+    async def _stay_connected(self) -> None:
+        """Never returns. An error is logged when it differs from the last one."""
         loop = asyncio.get_running_loop()
         settings = self.settings
         backoff_ms = settings.backoff_ms_min
-        try:
-            while True:
-                connected_at = refused = None
-                try:
-                    connection = await self._connect()
-                    connected_at = loop.time()
-                    self._on_up(connection)
-                    reason = await shielded(connection.lost)
-                except (OSError, UnicodeError, RaftKVError) as error:
-                    reason = describe_error(error)
-                    refused = error.details.get("refused") if isinstance(error, ClusterMismatch) else None
-                assert self._connection is None, "the connection has ended"
-                self._set_last_error(reason)
-                self.statistics.refused = refused
-                # A connection that lasted for a while resets the backoff; one that is refused at once does not.
-                if connected_at is not None and loop.time() - connected_at > settings.backoff_ms_max / 1000:
-                    backoff_ms = settings.backoff_ms_min
-                await self._wait_for_retry(backoff_ms * (1.0 - 0.5 * self._owner.draw()) / 1000)
-                backoff_ms = min(2 * backoff_ms, settings.backoff_ms_max)
-        finally:
-            await self._end()
+        while True:
+            connected_at = refused = None
+            try:
+                connection = await self._connect()
+                connected_at = loop.time()
+                self._on_up(connection)
+                reason = await shielded(connection.lost)
+            except (OSError, UnicodeError, RaftKVError) as error:
+                reason = describe_error(error)
+                refused = error.details.get("refused") if isinstance(error, ClusterMismatch) else None
+            assert self._connection is None, "the connection has ended"
+            self._set_last_error(reason)
+            self.statistics.refused = refused
+            # A connection that lasted for a while resets the backoff; one that is refused at once does not.
+            if connected_at is not None and loop.time() - connected_at > settings.backoff_ms_max / 1000:
+                backoff_ms = settings.backoff_ms_min
+            await self._wait_for_retry(backoff_ms * (1.0 - 0.5 * self._owner.draw()) / 1000)
+            backoff_ms = min(2 * backoff_ms, settings.backoff_ms_max)
 
     async def _wait_for_retry(self, seconds: float) -> None:
         self._wake.clear()
@@ -208,15 +211,11 @@ class Link:
         sock = await self._dial()
         connection = LinkConnection(self)
         starting = asyncio.ensure_future(self._start(connection, sock))
+        cancellation: asyncio.CancelledError | None = None
         try:
             await shielded(starting)
-        except asyncio.CancelledError:
-            abort_handshake(sock)  # instead of cancelling it: see there
-            await asyncio.wait([starting])
-            if starting.cancelled() or starting.exception() is not None:
-                sock.close()
-            connection.abort()
-            raise
+        except asyncio.CancelledError as cancelled:
+            cancellation = cancelled
         except ConnectionError as error:
             sock.close()
             raise Unreachable(
@@ -225,6 +224,13 @@ class Link:
         except BaseException:
             sock.close()
             raise
+        if cancellation is not None:
+            abort_handshake(sock)  # instead of cancelling it: see there
+            await asyncio.wait([starting])
+            if starting.cancelled() or starting.exception() is not None:
+                sock.close()
+            connection.abort()
+            raise cancellation
         try:
             async with asyncio.timeout(self.settings.handshake_deadline_ms / 1000):
                 await shielded(connection.handshake_done)
