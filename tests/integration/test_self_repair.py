@@ -286,3 +286,22 @@ def test_the_only_member_of_a_cluster(make_cluster):
     damage(store_of(node), place_in_store(draw, store_of(node)))
     last_words(node.start())
     assert "restore a backup" in node.daemon.log_text()
+
+
+def test_a_bit_flips_in_a_commit_whose_checksums_were_not_saved(make_cluster):
+    """The member was killed between the two. It applies the entries of that commit again."""
+    cluster = make_cluster().start()
+    leader = cluster.leader()
+    victim = cluster.others(leader)[0]
+    sums = store_of(victim).with_name("store.lmdb-sums")
+    with leader.connect() as connection:
+        connection.put(b"key", b"the right value")
+    cluster.wait_applied_equal()
+    victim.terminate()
+    frames = sums.read_bytes()
+    sums.write_bytes(frames[: frames.rindex(b"\xf1Sum")])
+    store_of(victim).write_bytes(store_of(victim).read_bytes().replace(b"the right value", b"the right valud"))
+    victim.start()
+    victim.wait_ready()
+    cluster.wait_applied_equal()
+    assert victim.own_dump() == leader.own_dump()

@@ -38,7 +38,7 @@ from raftkv.server.storage.defrag import Defragmentation
 from raftkv.server.storage.directory_watch import NO_STORE, DirectoryWatch
 from raftkv.server.storage.journal import WalJournal
 from raftkv.server.storage.member_file import Membership, save_membership
-from raftkv.server.storage.self_repair import free_space, on_whole, put_store_aside, report_log
+from raftkv.server.storage.self_repair import can_redo, free_space, on_whole, put_store_aside, report_log
 from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.support.histograms import Counters
 from raftkv.server.transport.handshake import FOUNDED, UNKNOWN, Refused
@@ -152,6 +152,7 @@ class Member:
                 limits=config.limits,
                 timings=self.counters.timings,
                 put_aside=partial(put_store_aside, directory) if store_damage else None,
+                can_redo=partial(can_redo, files),
             )
             on_error.callback(self.storage.store.close)
             store, initial = self.storage.store, membership.initial_configuration()

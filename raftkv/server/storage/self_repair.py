@@ -23,11 +23,13 @@ from typing import Final
 from raftkv.errors import Corruption, Diverged
 from raftkv.server.storage.damage_notes import FOLDER, NAME, is_noted, note, recent
 from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.store.keyspace.keyspace import META, TABLE_NAMES
 from raftkv.server.store.keyspace.lock_file import remove_lock_file
-from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, PageSums, remove_sums
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, FindValue, PageSums, remove_sums
+from raftkv.server.store.meta import STATE_KEY, unpack_state
 from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv.server.wal.disk import RealDisk
-from raftkv.server.wal.recovery import Recovered, contents, read_log
+from raftkv.server.wal.recovery import LogFiles, Recovered, contents, read_log
 from raftkv.server.wal.segment import DAMAGED_SUFFIX
 
 log = logging.getLogger("raftkv.repair")
@@ -108,6 +110,21 @@ def _has_all_entries(directory: DataDirectory) -> bool:
         return False
     recovered = contents(files)
     return recovered.log_start_index == 0 and not recovered.lacks_before
+
+
+def can_redo(files: LogFiles, before: FindValue, after: FindValue) -> bool:
+    """Whether this log has all entries that a commit of the store has applied, and there is at least one.
+
+    A commit without entries may be that of a restore, which no log repeats. Raises Unsupported.
+    """
+    if files.damage:
+        return False
+    try:
+        old, new = (unpack_state(find(TABLE_NAMES[META], STATE_KEY)).applied_index for find in (before, after))
+    except Corruption:
+        return False  # opening the store finds the same, and names the file
+    recovered = contents(files)
+    return recovered.log_start_index <= old < new <= recovered.log_start_index + len(recovered.entries)
 
 
 def put_store_aside(directory: DataDirectory) -> None:

@@ -25,7 +25,7 @@ from raftkv.server.storage.scrub import Scrub
 from raftkv.server.storage.snapshots import IncomingSnapshot, ThreadedReader
 from raftkv.server.store.commit import CommitJob
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.keyspace.page_sums import PAGES_PER_STEP, damage
+from raftkv.server.store.keyspace.page_sums import PAGES_PER_STEP, CanRedo, damage
 from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, install, write
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
@@ -58,10 +58,11 @@ class StoreDriver:
         limits: Limits,
         timings: Timings,
         put_aside: Callable[[], None] | None = None,
+        can_redo: CanRedo | None = None,
     ) -> None:
         """With `put_aside`, `store_file` is damaged and is not opened.
 
-        That function moves it away for the first snapshot.
+        That function moves it away for the first snapshot. For `can_redo`, see `PageSums`.
         """
         self._put_aside = put_aside
         self._loop = loop
@@ -93,7 +94,8 @@ class StoreDriver:
         self.on_snapshot_installed: Callable[[SnapshotMeta, bool], None] = lambda meta, ok: None
         self.snapshots_made = self.snapshots_installed = self.snapshots_damaged = 0
         self.watches = WatchHub(limits)
-        self.store = self._open(self._open_keyspace(store_file.with_name(STAND_IN_NAME) if put_aside else store_file))
+        opened_file = store_file.with_name(STAND_IN_NAME) if put_aside else store_file
+        self.store = self._open(self._open_keyspace(opened_file, can_redo))
         self.scrub = Scrub(lambda: self.store.keyspace, loop=loop, on_damage=lambda error: self.on_failed(error))
         self._schedule_compaction()
         self._incoming = IncomingSnapshot(snapshots_path, self.store.applied_index, thread=self.snapshot_thread)
@@ -109,9 +111,9 @@ class StoreDriver:
         store.on_step = self.timings.on_apply_step
         return store
 
-    def _open_keyspace(self, file: Path) -> LmdbKeyspace:
+    def _open_keyspace(self, file: Path, can_redo: CanRedo | None = None) -> LmdbKeyspace:
         """Slow after a snapshot was installed: all pages of a new file get their checksums."""
-        return LmdbKeyspace(str(file), self._limits.map_bytes)
+        return LmdbKeyspace(str(file), self._limits.map_bytes, can_redo=can_redo)
 
     # replica.ports.StateMachine.
 
@@ -241,6 +243,13 @@ class StoreDriver:
         return self._snapshot_failure if is_recent else ""
 
     async def _make_snapshot(self, configuration: Configuration) -> None:
+        reader = await self._write_snapshot(configuration)
+        if reader is None:
+            await asyncio.sleep(COMMIT_RETRY_SECONDS)  # the next attempt follows at once
+        self.on_snapshot_made(reader)
+
+    async def _write_snapshot(self, configuration: Configuration) -> ThreadedReader | None:
+        """None: it cannot be written now, and `snapshot_failure` says why."""
         target = self._snapshots_path / f"outgoing-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}"
         try:
             made = await self.copy_to(target)
@@ -258,16 +267,12 @@ class StoreDriver:
                 log.error("cannot make the snapshot that a member needs to catch up: %s", error)
             self._snapshot_failure, self._snapshot_failed_at = str(error), self._loop.time()
             target.unlink(missing_ok=True)
-            await asyncio.sleep(COMMIT_RETRY_SECONDS)  # the next attempt follows at once
-            self.on_snapshot_made(None)
-            return
+            return None
         target.unlink()  # the open file stays readable, and a crash leaves nothing behind
         log.info("made a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)
         self.snapshots_made += 1
         self._snapshot_failure = ""
-        self.on_snapshot_made(
-            ThreadedReader(reader, loop=self._loop, thread=self.chunk_thread, on_failed=self.on_failed)
-        )
+        return ThreadedReader(reader, loop=self._loop, thread=self.chunk_thread, on_failed=self.on_failed)
 
     # Snapshots, incoming.
 
@@ -290,6 +295,7 @@ class StoreDriver:
             if self._committing is not None:
                 await asyncio.wait([self._committing])
             run = self._loop.run_in_executor
+            received = None
             try:
                 received = await run(self.snapshot_thread, receiver.finish)
             except Corruption as error:
@@ -301,6 +307,7 @@ class StoreDriver:
                 # After a failed sync the file may have lost data that was received.
                 log.error("the received snapshot could not be saved, requesting it again: %s", error.message)
                 receiver.discard()
+            if received is None:
                 await asyncio.sleep(COMMIT_RETRY_SECONDS)
                 self.on_snapshot_installed(meta, False)
                 return
@@ -339,7 +346,7 @@ class StoreDriver:
                 if self.full is None:
                     log.error("the snapshot cannot be installed yet: %s", error.message)
                 self.full = error
-                await asyncio.sleep(COMMIT_RETRY_SECONDS)
+            await asyncio.sleep(COMMIT_RETRY_SECONDS)
 
     def cause_of(self, error: BaseException) -> BaseException:
         """Why this member has stopped.

@@ -38,7 +38,11 @@ class StoredState:
 
 def load_state(keyspace: Keyspace) -> StoredState:
     """The state as last committed, or that of an empty store. Raises Unsupported for a newer format, Corruption."""
-    data = keyspace.get(META, STATE_KEY)
+    return unpack_state(keyspace.get(META, STATE_KEY))
+
+
+def unpack_state(data: bytes | None) -> StoredState:
+    """The state in a record; without one, that of an empty store. Raises as `load_state` does."""
     if data is None:
         return StoredState()
     try:

@@ -33,7 +33,7 @@ from raftkv.server.store.keyspace.lmdb_formats import LMDB_0_9, LMDB_1_0, Format
 from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees
 from raftkv.server.store.keyspace.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
-from raftkv.server.store.keyspace.page_sums import PageSums, damage, remove_sums
+from raftkv.server.store.keyspace.page_sums import CanRedo, PageSums, damage, remove_sums
 from raftkv.server.support.repairs import DISK_FULL, with_repair
 
 log = logging.getLogger("raftkv.storage")
@@ -93,7 +93,7 @@ class LmdbKeyspace:
     `read_only`: without locks and reader table, for a file that never changes, such as a snapshot.
     """
 
-    def __init__(self, path: str, map_bytes: int, *, read_only: bool = False) -> None:
+    def __init__(self, path: str, map_bytes: int, *, read_only: bool = False, can_redo: CanRedo | None = None) -> None:
         self.path = path
         # In this order. `close` takes all of them, because it unmaps the file.
         self._copying, self._checking, self._committing = Lock(), Lock(), Lock()
@@ -123,7 +123,8 @@ class LmdbKeyspace:
                     _convert(path)
                     file_format = LMDB_0_9
                 if existed and os.path.getsize(path):
-                    self._sums = PageSums(path)  # before LMDB, which ends the process at some damaged pages
+                    # Before LMDB, which ends the process at some damaged pages.
+                    self._sums = PageSums(path, can_redo=can_redo)
                 prepare_lock_file(path)
             self._env: Any = _open_environment(path, file_format, map_bytes, read_only)
         except OSError as error:

@@ -152,6 +152,20 @@ def read_between(
         read(number)
 
 
+def find_small_value(tree: Tree, key: bytes, read: ReadPage) -> bytes | None:
+    """The value of a key. None if there is none, or if it is in pages of its own."""
+    number = tree.root
+    for height in range(tree.depth, 0, -1):
+        page = read(number)
+        offsets = _offsets(page)
+        offset = offsets[bisect_right(offsets, key, 1, key=partial(_key, page)) - 1]
+        number, flags, key_bytes = _NODE.unpack_from(page, offset)  # that of a child, or in a leaf the value's size
+        if height == 1 and _key(page, offset) == key and not flags & _IN_PAGES_OF_ITS_OWN:
+            start = offset + _NODE.size + key_bytes
+            return bytes(page[start : start + number])
+    return None
+
+
 def _key(page: bytes | memoryview, offset: int) -> bytes:
     _, _, key_bytes = _NODE.unpack_from(page, offset)
     start = offset + _NODE.size

@@ -8,7 +8,8 @@ When the store is opened, its meta pages say how it relates to the last frame:
 
 - They are the same: all pages must have their checksums.
 - One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before
-  are all still there and are checked; those of that commit get their checksums now.
+  are all still there and are checked. Those of that commit cannot be, so it is undone if it can be done again from the
+  log. Otherwise they get their checksums now.
 - Neither is known: the file is another one, or was used by a version without checksums. All pages get them now.
 - Anything else is damage.
 
@@ -23,19 +24,23 @@ import os
 import struct
 import time
 from array import array
+from functools import partial
 from threading import Lock
-from typing import Final
+from typing import Callable, Final, TypeAlias
 
 from raftkv.errors import Corruption
 from raftkv.server.store.keyspace.lmdb_pages import (
     META_BYTES,
     PAGE_SIZES,
+    Tree,
     Trees,
     all_trees,
     changed_pages,
+    find_small_value,
     read_between,
     read_meta,
 )
+from raftkv.server.store.keyspace.lock_file import remove_lock_file
 from raftkv.server.support.checksums import crc32
 from raftkv.server.support.flipped_bits import find, flip
 from raftkv.server.support.repairs import REPLACE_MEMBER
@@ -54,6 +59,10 @@ _TRANSACTION_BYTES: Final = 8  # at the end of a meta page
 REWRITTEN_FROM_BYTES: Final = 256 * 1024
 _NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
 _NOT_IN_USE: Final = 0  # a checksum of 0 is kept as 1
+_NOT_A_TREE: Final = (IndexError, ValueError, TypeError, struct.error)  # what damaged pages raise when they are read
+
+FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]  # from a table's name and a key to a small value
+CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]  # of a commit, from the states before and after it
 
 assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
 
@@ -61,11 +70,11 @@ assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
 class PageSums:
     """The checksums of one store file. One thread at a time may commit to it, and others may check pages meanwhile."""
 
-    def __init__(self, path: str, *, flips_back: bool = False) -> None:
+    def __init__(self, path: str, *, flips_back: bool = False, can_redo: CanRedo | None = None) -> None:
         """Check the whole file, which no process is changing. Raises Corruption, OSError.
 
         `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
-        once in 130,000 cases.
+        once in 130,000 cases. `can_redo` decides whether a last commit without checksums is undone.
         """
         self._flips_back = flips_back
         self.repaired_pages = 0
@@ -82,7 +91,7 @@ class PageSums:
         self.file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             self._page_bytes = self._find_page_bytes()
-            self._open()
+            self._open(can_redo)
             os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)  # nothing gets into memory before it is compared
         except BaseException:
             self.close()
@@ -171,7 +180,7 @@ class PageSums:
                 return candidate
         return size
 
-    def _open(self) -> None:
+    def _open(self, can_redo: CanRedo | None) -> None:
         metas = self._read_metas()
         if self._load() and self._flips_back:
             metas = self._with_bits_flipped_back(metas)
@@ -179,19 +188,34 @@ class PageSums:
             self._begin(metas)
             return
         repaired = self._repaired_pages()
-        if repaired and metas != self._metas:
-            # The commit after the last frame may have copied the damage into new pages, which have no checksums yet. So
-            # it is undone, and first: once the bit is back, nothing shows that it had flipped. The log still has its
-            # entries.
+        self._map_all()
+        # The commit after the last frame may have copied the damage of a repaired page into new pages, which have no
+        # checksums yet. So it is undone, and first: once the bit is back, nothing shows that it had flipped. The log
+        # still has its entries.
+        if metas != self._metas and (repaired or self._may_undo(metas, can_redo)):
+            log.info("the last commit of %s has no checksums: its entries are applied again", self._path)
+            remove_lock_file(self._path)  # it has the number of that commit while another program keeps it open
             for page, known in enumerate(self._metas):
                 self._write(known, page)
             metas = self._metas
         for page, data in repaired.items():
             self._repair(data, page)
-        self._map_all()
         self.trees = self._find_trees(self._metas)
         if metas != self._metas:
             self._follow(metas)
+
+    def _may_undo(self, metas: tuple[bytes, bytes], can_redo: CanRedo | None) -> bool:
+        """Not if the commit's frame is there but damaged: then it was finished, and may be older than the log."""
+        if can_redo is None or not self._log_bytes:
+            return False
+        try:
+            before, after = self._find_trees(self._metas), self._find_trees(metas)
+            return can_redo(partial(self._find_value, before), partial(self._find_value, after))
+        except _NOT_A_TREE as error:
+            raise damage(self._path, f"its pages do not form a tree: {error}") from error
+
+    def _find_value(self, trees: Trees, table: bytes, key: bytes) -> bytes | None:
+        return find_small_value(trees.get(table, Tree()), key, lambda number: self._read(number, 1))
 
     def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
         """Whether neither meta page is that of the last frame. Raises Corruption if one of them was damaged."""
@@ -284,7 +308,7 @@ class PageSums:
                     raise self.damage(number)
             self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
             sums = self._compute(numbers)
-        except (IndexError, ValueError, TypeError, struct.error) as error:
+        except _NOT_A_TREE as error:
             raise damage(self._path, f"its pages do not form a tree: {error}") from error
         self._apply(replaced, numbers, sums)
         self._metas, self.trees = metas, trees

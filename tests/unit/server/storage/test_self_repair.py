@@ -1,13 +1,17 @@
 """What a member does about a damaged store, decided on a data directory alone."""
 
+from functools import partial
+
 import pytest
 
 from raftkv.errors import Diverged
 from raftkv.server.storage import self_repair
 from raftkv.server.storage.data_directory import DataDirectory
-from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, on_whole, repair, take_store_damage
+from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, can_redo, on_whole, repair, take_store_damage
+from raftkv.server.store.keyspace.keyspace import HEAD, META, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.keyspace.page_sums import damage
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, damage
+from raftkv.server.store.meta import STATE_KEY, StoredState, load_state
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.wal import Wal
 from tests.unit.server.wal.logs import IDENTITY, LIMITS, entries, save
@@ -85,3 +89,42 @@ def test_a_member_that_diverges_again_and_again_stops(directory):
     found = directory.path / "damaged" / "found"
     found.write_text("2020-01-01T00:00:00Z it has diverged\n" * 5)
     assert repair(Diverged("the store has diverged"), directory, allowed=True), "a long time ago"
+
+
+def commit_without_checksums(directory, before, after, torn_bytes=0):
+    """Commits at two applied indexes. The process ends before it has saved the checksums of the second one."""
+    sums = directory.store_file.with_name(directory.store_file.name + SUMS_SUFFIX)
+    keyspace = LmdbKeyspace.open(str(directory.store_file), LIMITS)
+    for index, value in ((before, b"older value"), (after, b"newer value")):
+        saved_bytes = sums.stat().st_size
+        state = TableChange(META, [(STATE_KEY, StoredState(applied_index=index).pack())])
+        keyspace.commit([TableChange(HEAD, [(b"key", value)]), state])
+    keyspace.close()
+    sums.write_bytes(sums.read_bytes()[: saved_bytes + torn_bytes])
+
+
+def state_after_start(directory):
+    files = Wal.read(RealDisk(), str(directory.wal_path))
+    keyspace = LmdbKeyspace(str(directory.store_file), LIMITS.map_bytes, can_redo=partial(can_redo, files))
+    state = load_state(keyspace).applied_index, keyspace.get(HEAD, b"key")
+    keyspace.commit([TableChange(HEAD, [(b"other", b"")])])
+    keyspace.close()
+    return state
+
+
+def test_a_commit_without_checksums_is_left_to_the_log_because_it_may_be_damaged(directory):
+    compact(directory)
+    commit_without_checksums(directory, 2, 3)
+    directory.store_file.write_bytes(directory.store_file.read_bytes().replace(b"newer value", b"newer valud"))
+    assert [state_after_start(directory) for _ in range(2)] == 2 * [(2, b"older value")]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "torn_bytes"),
+    [(1, 3, 0), (2, 4, 0), (2, 2, 0), (2, 3, 20)],
+    ids=["the log begins later", "the log ends earlier", "it has no entries", "its checksums are damaged"],
+)
+def test_a_commit_without_checksums_stays_if_the_log_may_not_repeat_it(directory, before, after, torn_bytes):
+    compact(directory)
+    commit_without_checksums(directory, before, after, torn_bytes)
+    assert state_after_start(directory) == (after, b"newer value")

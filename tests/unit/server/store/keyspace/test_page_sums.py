@@ -13,7 +13,7 @@ from raftkv.errors import Corruption
 from raftkv.server.store.keyspace import page_sums
 from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, TABLE_NAMES, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.keyspace.lmdb_pages import all_trees, changed_pages, read_meta
+from raftkv.server.store.keyspace.lmdb_pages import all_trees, changed_pages, find_small_value, read_meta
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 from raftkv_jepsen.nemesis import damage
 
@@ -285,6 +285,21 @@ def test_a_crash_between_a_commit_and_its_checksums(tmp_path):
                 flip(path, page * 4096 + 50)
                 with pytest.raises(Corruption):
                     reopen(path)
+
+
+def test_small_values_are_found_as_lmdb_finds_them(tmp_path):
+    keyspace = LmdbKeyspace.open(made_store(tmp_path), LIMITS)
+    data = (tmp_path / "store.lmdb").read_bytes()
+
+    def read(number):
+        return data[number * 4096 : (number + 1) * 4096]
+
+    meta = max((read_meta(read(number)) for number in (0, 1)), key=lambda meta: meta.transaction)
+    tree = all_trees(meta, read)[TABLE_NAMES[HEAD]]
+    for key in (b"0", *KEYS, b"z"):
+        value = keyspace.get(HEAD, key)
+        assert find_small_value(tree, key, read) == (value if value and len(value) < 5000 else None)
+    keyspace.close()
 
 
 @pytest.mark.parametrize("commits", [1, 2, 5])
