@@ -2,6 +2,7 @@
 
 import json
 import signal
+import struct
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from random import Random
@@ -306,6 +307,17 @@ def test_a_damaged_file_is_refused_and_leaves_nothing(snapshot, tmp_path, damage
     with pytest.raises(Corruption, match="is a file of etcd, but is damaged"):
         restore(file, tmp_path / "new", name="n1", cluster_name=None, limits=DEFAULT_LIMITS)
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_without_a_checksum_a_branch_to_an_outdated_page_is_refused(snapshot, tmp_path):
+    """As a free page from before the compaction would, the first leaf begins with an earlier revision."""
+    data, file = snapshot.read_bytes()[:-32], tmp_path / "db"
+    first, earlier = (struct.pack(">QcQ", revision, b"_", 0) for revision in (203, 3))
+    pages = [data[start : start + 4096] for start in range(0, len(data), 4096)]
+    is_leaf = struct.pack("<H", 2)
+    file.write_bytes(b"".join(page.replace(first, earlier) if page[8:10] == is_leaf else page for page in pages))
+    with pytest.raises(Corruption, match="does not begin with the key that leads to it"), open_etcd_file(file):
+        pass
 
 
 @pytest.mark.parametrize("flips", [150, pytest.param(5000, marks=pytest.mark.long)])

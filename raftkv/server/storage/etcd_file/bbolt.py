@@ -132,7 +132,8 @@ class BboltFile:
         except struct.error:
             raise self.damage("a page has more elements than it can hold") from None
 
-    def _walk(self, page: bytes, depth: int) -> Iterator[tuple[bytes, bytes]]:
+    def _walk(self, page: bytes, depth: int, first_key: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+        """`first_key` is that of the branch to this page: a damaged page number can lead to an outdated page."""
         number, kind, count, _ = _PAGE.unpack_from(page)
         is_empty_bucket = kind == _LEAF and depth == 0
         if kind not in (_BRANCH, _LEAF) or depth > _DEPTH_MAX or not (count or is_empty_bucket):
@@ -148,8 +149,10 @@ class BboltFile:
             start, end = end, end + key_bytes + value_bytes
             if element + offset != start or end > len(page):
                 raise self.damage(f"page {number} has an invalid element")
+            if element == _PAGE.size and first_key not in (None, page[start : start + key_bytes]):
+                raise self.damage(f"page {number} does not begin with the key that leads to it")
             if kind == _BRANCH:
-                yield from self._walk(self._page(child), depth + 1)
+                yield from self._walk(self._page(child), depth + 1, page[start:end])
             else:
                 yield page[start : start + key_bytes], page[start + key_bytes : end]
 
