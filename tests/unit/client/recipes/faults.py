@@ -68,6 +68,7 @@ class _Loop(asyncio.SelectorEventLoop):
     def __init__(self, cluster):
         super().__init__(_Selector(cluster))
         self._cluster = cluster
+        cluster._pace.elapsed_s = lambda since: 0.0  # real time would make the order of tasks depend on the machine
 
     def time(self):
         return self._cluster.now_s

@@ -222,7 +222,7 @@ async def test_a_job_goes_on_without_a_node_that_has_no_restarts_left_and_takes_
     for number in (1, 2):
         assert await job.group_of(a, b) == number
         b.exit_code = 1
-        await job.until(lambda: b.group is None)
+        await job.until(lambda: b.exit_code is None)  # its workers have ended
     assert "cause: workers failed on b (pid 1)" in a.lines[1]
     assert await job.ends(b) == ["error: workers failed"]
     await job.group_of(a, again := job.start("b"))
