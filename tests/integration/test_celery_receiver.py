@@ -10,7 +10,8 @@ from celery import chord
 
 import raftkv
 import raftkv.integrations.celery.alias
-from raftkv.errors import NoSpace, TooManyLeases
+from raftkv.client.sansio.watch_state import WatchState
+from raftkv.errors import NoSpace, TooManyLeases, WatchCompacted
 from raftkv.integrations.celery import puller
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
@@ -157,6 +158,49 @@ def test_a_consumer_takes_and_gives_back_without_space_or_leases(make_cluster):
             receive(full, received, 4)
         assert received == [0, 0, 1, 2]
         wait_until(lambda: kv.count("celery/u/") == kv.count("celery/q/") == 0, "the acknowledgements")
+
+
+def test_a_consumer_goes_on_when_its_watches_miss_compacted_history(healthy, kv, monkeypatch):
+    receive_answer, missed = WatchState.receive, set()
+
+    def miss_the_first_events(state, answer):
+        wanted, key = state.next_revision, state._command[1]
+        batches = receive_answer(state, answer)
+        if batches and key not in missed:
+            missed.add(key)
+            state.next_revision = wanted
+            raise WatchCompacted("the history was shortened")
+        return batches
+
+    monkeypatch.setattr(WatchState, "receive", miss_the_first_events)
+    for key, value in {"w/1": "host:1", "o/1": "host:1", "u/1/a/1": ".message"}.items():
+        kv.put(f"missed/{key}", value)
+    exchange, received = kombu.Exchange("all", "fanout"), []
+    with (
+        kombu.Connection(f"raftkv://{healthy.endpoints}/missed") as connection,
+        connection.Consumer([kombu.Queue("mine", exchange)], callbacks=[lambda body, _: received.append(body)]),
+    ):
+        for count, body in enumerate(("one", "two"), 1):
+            connection.Producer().publish(body, exchange=exchange)
+            receive(connection, received, count)
+        kv.delete("missed/w/1")
+        wait_until(lambda: kv.get("missed/q/a/1") == b"+message", "the message of the failed holder")
+    assert received == ["one", "two"]
+    assert missed == {b"missed/w/", b"missed/f/all"}
+
+
+def test_a_fanout_consumer_begins_with_the_last_message_if_the_others_are_compacted(healthy, kv):
+    exchange, received = kombu.Exchange("all", "fanout"), []
+    with kombu.Connection(f"raftkv://{healthy.endpoints}/late") as connection:
+        consumer = connection.Consumer([kombu.Queue("mine", exchange)])
+        consumer.register_callback(lambda body, _: received.append(body))
+        for number, body in enumerate(("one", "two"), 1):
+            connection.Producer().publish(body, exchange=exchange)
+            wait_until(lambda number=number: (found := kv.get_kv("late/f/all")) and found.version == number, body)
+        kv.compact(kv.put("late/other", "").revision)
+        consumer.consume()
+        receive(connection, received, 1)
+    assert received == ["two"]
 
 
 def test_the_cluster_knows_at_once_what_became_of_a_polled_message(healthy, kv):

@@ -303,10 +303,8 @@ class Channel(virtual.Channel):
         super().basic_consume(queue, no_ack, callback, consumer_tag, **options)
         if queue in self._exchanges:
             receiver, bound_at = self.connection.receiver, self.connection.bound_at.pop(queue, None)
-            try:  # the first consumer gets what was sent since the queue was bound
-                receiver.subscribe(queue, self._exchanges[queue], 0 if bound_at is None else bound_at + 1)
-            except errors.WatchCompacted:
-                receiver.subscribe(queue, self._exchanges[queue])
+            # The first consumer gets what was sent since the queue was bound.
+            receiver.subscribe(queue, self._exchanges[queue], 0 if bound_at is None else bound_at + 1)
         else:
             if not no_ack:
                 self.connection.receiver.keep_while_blocked()

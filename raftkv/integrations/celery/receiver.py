@@ -33,7 +33,7 @@ from raftkv.client.process.clock import lease_clock
 from raftkv.client.recipes.base import reserve
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import BranchItem
-from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError
+from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError, WatchCompacted
 from raftkv.integrations.celery import room
 
 if TYPE_CHECKING:
@@ -253,12 +253,22 @@ class Receiver:
                 process.keep_running()
 
     async def _subscribe(self, queue: str, exchange: str, start_revision: int, begun: "Future[None]") -> None:
+        key = self.prefix + b"f/" + part(exchange)
         try:
-            key = self.prefix + b"f/" + part(exchange)
-            async with self.kv.watch(key, only="put", start_revision=start_revision) as watch:
-                begun.set_result(None)
-                async for event in watch:
-                    self.deliver(Delivery(queue, event.value, f"{event.revision}"))
+            while True:
+                watch = self.kv.watch(key, only="put", start_revision=start_revision)
+                with suppress(WatchCompacted):
+                    async with watch:
+                        if not begun.done():
+                            begun.set_result(None)
+                        async for event in watch:
+                            self.deliver(Delivery(queue, event.value, f"{event.revision}"))
+                # Of the messages in the compacted history, only the last one is left.
+                page = await self.kv.range(key, timeout=OUTAGE_S)
+                for last in page.kvs:
+                    if last.mod_revision >= watch.next_revision:
+                        self.deliver(Delivery(queue, last.value, f"{last.mod_revision}"))
+                start_revision = page.revision + 1
         except RaftKVError as error:
             if begun.done():
                 raise
@@ -286,14 +296,16 @@ class Receiver:
     async def _rescue(self) -> None:
         """Requeue the messages of each holder whose lease has ended, now or later."""
         alive, owners = self.prefix + b"w/", self.prefix + b"o/"
-        async with self.kv.watch(prefix=alive, only="delete") as watch:
-            ranges = [Range(prefix=prefix, keys_only=True) for prefix in (alive, owners)]
-            pages = cast(list[RangeResult], (await self.kv.txn().then(*ranges).commit()).responses)
-            living, known = ({pair.key.rpartition(b"/")[2] for pair in page.kvs} for page in pages)
-            for number in known - living:
-                await self._rescue_one(number)
-            async for event in watch:
-                await self._rescue_one(event.key.rpartition(b"/")[2])
+        while True:
+            with suppress(WatchCompacted):  # a cluster near its quota keeps almost no history
+                async with self.kv.watch(prefix=alive, only="delete") as watch:
+                    ranges = [Range(prefix=prefix, keys_only=True) for prefix in (alive, owners)]
+                    pages = cast(list[RangeResult], (await self.kv.txn().then(*ranges).commit()).responses)
+                    living, known = ({pair.key.rpartition(b"/")[2] for pair in page.kvs} for page in pages)
+                    for number in known - living:
+                        await self._rescue_one(number)
+                    async for event in watch:
+                        await self._rescue_one(event.key.rpartition(b"/")[2])
 
     async def _rescue_one(self, number: bytes) -> None:
         await asyncio.sleep(random() / 4)  # all workers do this: after a random delay, most find it done already
