@@ -5,6 +5,7 @@ It must repair itself, or be unaffected. One that refuses to start is replaced.
 
 import mmap
 import os
+import struct
 from pathlib import Path
 from random import Random
 from typing import Callable, Final
@@ -21,6 +22,8 @@ LINES: Final = (
 )
 PAGE_BYTES: Final = 4096
 VERDICT_S: Final = 60.0
+BROKEN_WALK: Final = (IndexError, ValueError, struct.error)
+"""What `pages_in_use` raises for pages that are damaged, or that belong to different commits."""
 
 
 def used_bytes(path: Path) -> int:
@@ -70,11 +73,19 @@ def pages_in_use(data: bytes) -> tuple[int, list[set[int]]]:
 
 def place_in_store(draw: Random, path: Path) -> int:
     """A byte of a page of LMDB's last commit, in any of its tables, however small; now and then of its meta page."""
-    data = path.read_bytes()
-    meta_page, tables = pages_in_use(data)
-    used = draw.choice([pages for pages in tables if pages])
-    page = draw.choice(sorted(used)) if draw.random() < 0.95 else meta_page
-    return draw.choice([offset for offset in range(page * PAGE_BYTES, (page + 1) * PAGE_BYTES) if data[offset]])
+
+    def bytes_of_a_page() -> list[int]:
+        data = path.read_bytes()
+        try:
+            meta_page, tables = pages_in_use(data)
+        except BROKEN_WALK:  # a member that runs has written to the pages while they were read
+            return []
+        used = draw.choice([pages for pages in tables if pages])
+        page = draw.choice(sorted(used)) if draw.random() < 0.95 else meta_page
+        start = page * PAGE_BYTES
+        return [offset for offset, byte in enumerate(data[start : start + PAGE_BYTES], start) if byte]
+
+    return draw.choice(wait_until(bytes_of_a_page, f"a whole copy of {path}", deadline_s=VERDICT_S))
 
 
 def flip_store(context: NemesisContext, node: Node) -> str:

@@ -2,7 +2,6 @@
 
 import json
 import random
-import struct
 import threading
 import time
 import urllib.request
@@ -16,7 +15,14 @@ from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import DeadlinePassed, wait_until
-from raftkv_jepsen.nemesis.damage import PAGE_BYTES, flip_bit, flip_bit_on_disk, pages_in_use, place_in_store
+from raftkv_jepsen.nemesis.damage import (
+    BROKEN_WALK,
+    PAGE_BYTES,
+    flip_bit,
+    flip_bit_on_disk,
+    pages_in_use,
+    place_in_store,
+)
 
 STORE = "store/store.lmdb"
 STEADY_KEYS = 1500
@@ -281,7 +287,7 @@ class Trials:
             with suppress(DeadlinePassed):
                 wait_until(is_found, "the scrub", deadline_s=3)
                 return
-            with suppress(OSError, IndexError, ValueError, struct.error):  # the damage, or a commit, may break the walk
+            with suppress(OSError, *BROKEN_WALK):
                 data = (victim.data_directory / STORE).read_bytes()
                 content = data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES]
                 if earlier not in (None, content) or not any(page in table for table in pages_in_use(data)[1]):
