@@ -195,7 +195,9 @@ compiled-units compiled-main-job test-compiled: export PYTHONPATH := $(CURDIR)/$
 test-compiled: check-compiled network-tools ## unit tests, simulator and real processes on the compiled build
 	$(ON_COMPILED) $(PARALLEL) -m "not integration and not long" \
 		$(addprefix tests/,unit paper scenarios sim properties differential)
-	$(ON_COMPILED) $(PROCESSES) -m "not long" $(addprefix tests/,integration jepsen etcd_clients compatibility)
+	$(ON_COMPILED) $(PROCESSES) -m "not long" $(addprefix --deselect=,$(TIMED)) \
+		$(addprefix tests/,integration jepsen etcd_clients compatibility)
+	$(ON_COMPILED) -n 2 --dist loadfile -m "not long" $(TIMED)
 
 # The old version is built once, in .venv/versions.
 OLD ?=
