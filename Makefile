@@ -68,11 +68,14 @@ clean: ## remove what was built, the virtual environment included
 
 ##@ Long
 
-test-long: $(STAMP) network-tools ## long variations of what `test` runs, and every planted bug; an hour
+test-long: ## long variations of what `test` runs, and every planted bug; an hour
+	@$(MAKE) test-long-units test-long-processes test-long-torch test-newest
+test-long-units: $(STAMP)
 	$(LONG_PYTEST) $(PARALLEL) -m long tests/unit tests/sim tests/properties tests/differential
+test-long-processes: $(STAMP) network-tools
 	$(LONG_PYTEST) $(PARALLEL) -m "long and not patroni" tests/integration tests/jepsen tests/etcd_clients
+test-long-torch: network-tools
 	@$(MAKE) test-torch ONLY=long
-	@$(MAKE) test-newest
 
 MINUTES ?= 60
 sim: $(STAMP) ## simulated clusters from fresh seeds (MINUTES=60 FLAGS="--data --leases")

@@ -32,7 +32,11 @@ TARGETS: Final[dict[str, tuple[str, ...]]] = {
     "test-installs": (),
     "test-integrations": (),
     "test-compiled": (),
-    "test-long": (),
+    # The four parts of test-long. A failure in one neither hides the others nor repeats them.
+    "test-newest": (),
+    "test-long-torch": (),
+    "test-long-processes": (),
+    "test-long-units": (),
     "test-damage": (),
 }
 PRODUCT: Final = ("raftkv", "cli", "deploy", "Dockerfile", "docker-compose.yml", "pyproject.toml", "setup.py")

@@ -53,13 +53,13 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
     checkout.does("test-compose", "echo 'SKIPPED [20] tests/e2e/a.py:9: no Docker engine'; echo '20 skipped in 0.10s'")
     checkout.does("test-upgrade", "echo 'FAILED tests/a.py::test_b - no'; echo '1 failed, 4 passed in 61.00s'; exit 1")
     checkout.does(
-        "test-long", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
+        "test-long-units", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
     )
     done, ran = checkout.check()
     assert done.returncode == 1 and len(ran) == 14 and {"sim 10", "jepsen 10"} < set(ran)
     assert "| test-compose | skipped | 0 | 20 skipped; no Docker engine |" in done.stdout
     assert "| test-upgrade | failed | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
-    assert "| test-long | passed | 0 | 3 passed, 1 skipped; no root |" in done.stdout
+    assert "| test-long-units | passed | 0 | 3 passed, 1 skipped; no root |" in done.stdout
 
     checkout.commit("test-upgrade.script", "")  # not a part of the product
     done, ran = checkout.check()
