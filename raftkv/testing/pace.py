@@ -10,7 +10,6 @@ working only while it sleeps, or waits for a stream or a subprocess.
 
 import asyncio
 import gc
-import sys
 import threading
 from concurrent.futures import Future
 from concurrent.futures import thread as executor
@@ -18,6 +17,8 @@ from queue import Queue
 from time import monotonic
 from types import FrameType
 from typing import Any, Final, Iterator
+
+from raftkv.common.thread_frames import innermost_frames
 
 SPEED: Final = 100
 ROUND_S_MAX: Final = 1.0
@@ -92,7 +93,7 @@ class Pace:
     def _others_wait(self) -> bool:
         others = set(threading.enumerate()) - self._unrelated - {threading.current_thread()}
         unknown = [thread for thread in others if self._waiting.get(thread) != self._round]
-        frames = sys._current_frames() if unknown else {}
+        frames = innermost_frames() if unknown else {}
         return all(_waits_for_a_thread(frames.get(thread.ident or 0), frames) for thread in unknown)
 
 

@@ -13,6 +13,8 @@ from typing import Callable, Final
 
 import torch.distributed as dist
 
+from raftkv.common.thread_frames import innermost_frames
+
 RPC_POLL_S: Final = 0.5
 
 
@@ -41,7 +43,7 @@ def release_after_rpc(init_rpc: FrameType, release: Callable[[], None]) -> None:
 
 
 def _is_running(call: FrameType, thread: int) -> bool:
-    frame = sys._current_frames().get(thread)
+    frame = innermost_frames().get(thread)
     while frame is not None and frame is not call:
         frame = frame.f_back
     return frame is call

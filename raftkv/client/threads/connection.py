@@ -12,7 +12,6 @@ answer is still outstanding is replaced.
 
 import _socket
 import socket
-import sys
 import threading
 from _thread import get_ident
 from _weakref import ref  # `weakref` would be one more import for the command line
@@ -28,6 +27,7 @@ from raftkv.client.sansio.requests import draw
 from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
+from raftkv.common.thread_frames import innermost_frames
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
 
@@ -523,7 +523,7 @@ class Pool:
 
 def _stack(thread_id: int) -> str:
     """Format the stack of a thread, innermost call first. Avoids the traceback module, whose import takes 1 ms."""
-    frame = sys._current_frames().get(thread_id)
+    frame = innermost_frames().get(thread_id)
     lines: list[str] = []
     while frame is not None and len(lines) < STACK_FRAMES_MAX:
         code = frame.f_code

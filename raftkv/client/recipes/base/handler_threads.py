@@ -4,10 +4,11 @@ A cancellation ends the wait for `asyncio.to_thread`, but not the thread, and as
 thread runs in a copy of the handler's context, which can be found in the executor's frame on the thread's stack.
 """
 
-import sys
 from contextvars import Context, ContextVar
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Collection, Iterator
+
+from raftkv.common.thread_frames import innermost_frames
 
 if TYPE_CHECKING:
     import asyncio
@@ -20,7 +21,7 @@ handler_mark: ContextVar[object] = ContextVar("handler_mark")
 def running_threads(mark: object) -> "list[Future[object]]":
     """The futures of the calls of `asyncio.to_thread` that were made with this mark and still run."""
     futures = []
-    for innermost in sys._current_frames().values():
+    for innermost in innermost_frames().values():
         for frame in _stack(innermost):
             if frame.f_code.co_qualname == "_WorkItem.run":
                 item = frame.f_locals.get("self")
