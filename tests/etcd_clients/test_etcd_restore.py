@@ -6,12 +6,14 @@ import struct
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from random import Random
+from unittest import mock
 
 import grpc
 import pytest
 
 from raftkv.common.limits import DEFAULT_LIMITS, MIB
 from raftkv.errors import Corruption, RaftKVError
+from raftkv.server.storage.etcd_file.bbolt import BboltFile
 from raftkv.server.storage.recovery import restore
 from raftkv.server.storage.restore_sources import open_etcd_file
 from raftkv.server.store.new_cluster import REVISION_STEP
@@ -320,13 +322,42 @@ def test_without_a_checksum_a_branch_to_an_outdated_page_is_refused(snapshot, tm
         pass
 
 
+def without_earlier_versions_of_pages(file):
+    """The file's bytes, with zeros for each free page that begins with the same key as a page in use.
+
+    A branch to such a page gives a valid file of other content, so no reader can notice it. How many there are depends
+    on when etcd has committed.
+    """
+    with (
+        mock.patch.object(BboltFile, "_page", autospec=True, side_effect=BboltFile._page) as read,
+        open_etcd_file(file),
+    ):
+        in_use = {call.args[1] for call in read.call_args_list}
+    data, first_keys = bytearray(file.read_bytes()), {}
+    for number in range(2, len(data) // 4096):
+        stated, kind, _, _, *element = struct.unpack_from("<QHHIIII", data, number * 4096)
+        if stated == number and kind in (1, 2):  # a branch, a leaf
+            offset, key_bytes = element[kind - 1 : kind + 1]
+            start = number * 4096 + 16 + offset
+            first_keys[number] = bytes(data[start : start + key_bytes])
+    used_keys = {first_keys[number] for number in in_use}
+    for number in first_keys.keys() - in_use:
+        if first_keys[number] in used_keys:
+            data[number * 4096 : (number + 1) * 4096] = bytes(4096)
+    return bytes(data)
+
+
 @pytest.mark.parametrize("flips", [150, pytest.param(5000, marks=pytest.mark.long)])
 def test_without_a_checksum_a_flipped_bit_is_refused_or_loses_no_key(snapshot, tmp_path, flips):
     """A changed key or value cannot be noticed. The bits are in the headers of pages and elements."""
-    data, file, random = snapshot.read_bytes()[:-32], tmp_path / "db", Random(0)
-    file.write_bytes(data)
+    file, random = tmp_path / "db", Random(0)
+    file.write_bytes(snapshot.read_bytes()[:-32])
     with open_etcd_file(file) as etcd:
         count, refused = etcd.events_count, 0
+    data = without_earlier_versions_of_pages(file)
+    file.write_bytes(data)
+    with open_etcd_file(file) as etcd:
+        assert etcd.events_count == count
     for _ in range(flips):
         damaged = bytearray(data)
         damaged[random.randrange(0, len(data), 4096) + random.randrange(20, 80)] ^= 1 << random.randrange(8)
