@@ -11,12 +11,14 @@ import threading
 from queue import SimpleQueue
 from typing import Any, Callable, Iterator
 
+from raftkv.common.timed_queue import TimedQueue
+
 
 class Stream:
     """`start` begins the call and returns it. The caller must call `end`."""
 
     def __init__(self, start: Callable[[], Any]) -> None:
-        self._responses: SimpleQueue[Any] = SimpleQueue()  # the last item is None or an exception
+        self._responses: TimedQueue[Any] = TimedQueue()  # the last item is None or an exception
         self._room: SimpleQueue[None] = SimpleQueue()
         self._ended: SimpleQueue[None] = SimpleQueue()
         threading.Thread(target=self._run, args=(start,), name="raftkv-stream", daemon=True).start()
@@ -42,7 +44,7 @@ class Stream:
 
         Raises queue.Empty after the timeout, and the error with which the call has ended or could not begin.
         """
-        response = self._responses.get(timeout=timeout_s)
+        response = self._responses.get(timeout_s)
         if isinstance(response, Exception):
             raise response
         self._room.put(None)

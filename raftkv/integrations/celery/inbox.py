@@ -2,8 +2,8 @@
 
 import socket
 from contextlib import suppress
-from queue import SimpleQueue
 
+from raftkv.common.timed_queue import TimedQueue
 from raftkv.integrations.celery.receiver import Delivery
 
 
@@ -14,7 +14,7 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[Delivery | BaseException] = SimpleQueue()
+        self._queue: TimedQueue[Delivery | BaseException] = TimedQueue()
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._is_signalled = False
@@ -28,17 +28,14 @@ class Inbox:
 
     def get(self, timeout: float | None) -> Delivery | BaseException:
         """Return the next item, waiting up to `timeout` seconds. Raises Empty."""
-        return self._queue.get(timeout != 0, timeout)
+        return self._queue.get(timeout)
 
     def take_all(self) -> list[Delivery | BaseException]:
         """Remove and return all items, without waiting."""
         if self._is_signalled:
             self._reader.recv(16)
             self._is_signalled = False
-        items = []
-        while not self._queue.empty():
-            items.append(self._queue.get())
-        return items
+        return self._queue.take_all()
 
     def put_back(self, items: list[Delivery | BaseException]) -> None:
         for item in items:

@@ -23,6 +23,7 @@ import time
 from collections import deque
 from typing import Callable, Sequence
 
+from raftkv.common.timed_queue import TimedQueue
 from raftkv.common.units import Index, Term
 from raftkv.errors import DiskFailure, NoSpace
 from raftkv.server.raft.messages import Entry, HardState, SnapshotMeta
@@ -156,7 +157,7 @@ class WalJournal:
         self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
         self._check_at = 0.0  # by perf_counter
         self._observe_sync_seconds = observe_sync_seconds
-        self._queue: queue.SimpleQueue[Save | Compaction | _ThreadCommand] = queue.SimpleQueue()
+        self._queue: TimedQueue[Save | Compaction | _ThreadCommand] = TimedQueue()
         # Items handed to the thread and not reported back. While there are any, only the thread uses the WAL.
         self._in_thread = 0
         self._in_loop: list[Save] = []  # saves for the next `sync`
@@ -310,9 +311,8 @@ class WalJournal:
         items: list[Save | Compaction | _ThreadCommand] = []
         while not items:
             try:
-                items.append(self._queue.get(timeout=RETRY_FULL_DISK_SECONDS if self._disk_full else WATCH_SECONDS))
-                while True:
-                    items.append(self._queue.get_nowait())
+                items.append(self._queue.get(RETRY_FULL_DISK_SECONDS if self._disk_full else WATCH_SECONDS))
+                items += self._queue.take_all()
             except queue.Empty:
                 if self._disk_full:
                     break
