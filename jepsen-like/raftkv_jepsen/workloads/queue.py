@@ -162,17 +162,13 @@ class Queues(Workload):
             now_ns = self.context.recorder.now_ns()
             self.context.recorder.record_observation(Operation(self.first_process, DRAINED, self.key), now_ns, now_ns)
         else:
-            self.context.problems.append(
-                f"{self.name}: about {self._waiting} items are left after healing, and none has ended for {DRAIN_S:g} s"
-            )
+            self.context.problems.append(f"{self.name}: not worked off {DRAIN_S:g} s after healing")
 
     async def _drain(self, process: int, client: Client) -> bool:
-        """Whether the queue became empty. How long that takes depends on the machine, but it must not stand still."""
+        """Whether the queue became empty in time."""
         loop = asyncio.get_running_loop()
-        waiting, deadline = self._waiting, loop.time() + DRAIN_S
+        deadline = loop.time() + DRAIN_S
         while loop.time() < deadline:
-            if self._waiting < waiting:
-                waiting, deadline = self._waiting, loop.time() + DRAIN_S
             queue = self._queue(process, client)
             if (claim := await self._claim(process, queue)) is not None:
                 await self._acknowledge(process, claim)
