@@ -28,6 +28,9 @@ from raftkv_cli.stop_signals import STOPPING
 from raftkv_cli.time_limit import TimeLimit
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
+NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
+"""Signals that the command's group gets while the work goes on. They must not suspend or end `Terminal`'s listener."""
+LISTENER_EXIT_SECONDS = 5.0
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 
@@ -261,7 +264,8 @@ class Terminal:
         The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it.
         """
         if self._file >= 0:
-            with suppress(OSError):  # there is no cat, or the command has left its group
+            # `cat` inherits the blocked signals. OSError: there is no cat, or the command has left its group.
+            with blocked(NOT_FOR_THE_LISTENER), suppress(OSError):
                 nowhere = subprocess.DEVNULL
                 self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
 
@@ -269,8 +273,13 @@ class Terminal:
         """Ends the listener. Returns SIGINT or SIGQUIT if the group has received it since `listen_in`, otherwise 0."""
         if self._listener is None:
             return 0
+        # The end of its input lets `cat` act on a pending signal first. SIGKILL would overtake that signal.
         with self._listener as listener:
-            listener.kill()
+            listener.send_signal(signal.SIGCONT)
+            try:
+                listener.communicate(timeout=LISTENER_EXIT_SECONDS)
+            except subprocess.TimeoutExpired:
+                listener.kill()
         return -listener.returncode if -listener.returncode in (signal.SIGINT, signal.SIGQUIT) else 0
 
     def give(self, group: int) -> bool:
@@ -283,16 +292,24 @@ class Terminal:
 
     def _move(self, source: int, target: int) -> bool:
         # Block SIGTTOU, with which tcsetpgrp would otherwise suspend a background process.
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-        try:
-            foreground = os.tcgetpgrp(self._file) if self._file >= 0 else None
-            if foreground == source:
-                os.tcsetpgrp(self._file, target)
-            return foreground in (source, target)
-        except OSError:
-            return False
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        with blocked(["SIGTTOU"]):
+            try:
+                foreground = os.tcgetpgrp(self._file) if self._file >= 0 else None
+                if foreground == source:
+                    os.tcsetpgrp(self._file, target)
+                return foreground in (source, target)
+            except OSError:
+                return False
+
+
+@contextmanager
+def blocked(names: Sequence[str]) -> Iterator[None]:
+    """Blocks the named signals in this thread."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {getattr(signal, name) for name in names})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def send(group: int, number: int) -> None:

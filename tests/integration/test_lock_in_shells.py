@@ -113,6 +113,22 @@ def test_work_that_exits_with_0_at_ctrl_c_is_given_back(shell, kv, verb):
     assert not any(item.claimed for item in kv.queue("typed-items").items())
 
 
+@pytest.mark.parametrize("name", ["TTIN", "TSTP", "USR1", "STOP"])
+def test_ctrl_c_is_noticed_after_another_signal_to_the_group_of_the_work(shell, kv, tmp_path, name):
+    """The other signal reaches every process of the group but the command, which would ignore it or go on."""
+    work = tmp_path / "work"
+    others = "$(pgrep -g $$ | grep -vx $$)"
+    work.write_text(f'trap "exit 0" INT; echo ask; read word; kill -{name} {others}; echo got; read word\n')
+    kv.jobs(f"after-{name}").submit("x", job_id="a")
+    shell.type(f"{' '.join(RAFTKV)} job claim --queue after-{name} -- sh {work}\n")
+    shell.wait(r"ask\r")
+    shell.type("word\n")
+    shell.wait(r"got\r")
+    shell.type("\x03")
+    assert "was given back, because this worker got SIGINT" in shell.wait(PROMPT)
+    assert kv.jobs(f"after-{name}").show("a").state == "queued"
+
+
 def test_a_stopped_command_goes_on_with_fg(shell, kv, sleep):
     shell.type(f"{LOCK} stopped --ttl 60 -- {sleep}; echo code=$?\n")
     wait_until(lambda: is_running(sleep), "the command to run")
