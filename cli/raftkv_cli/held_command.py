@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import FrameType
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -25,12 +25,10 @@ from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING
+from raftkv_cli.terminal import Terminal
 from raftkv_cli.time_limit import TimeLimit
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
-NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
-"""Signals that the command's group gets while the work goes on. They must not suspend or end `Terminal`'s listener."""
-LISTENER_EXIT_SECONDS = 5.0
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 
@@ -152,7 +150,7 @@ def enforce_time_limit(limit: TimeLimit, group: int, mark: str, ended: threading
 
 
 def wait(
-    child: "subprocess.Popen[bytes]", terminal: "Terminal", is_decided: Callable[[], bool], lost: threading.Event
+    child: "subprocess.Popen[bytes]", terminal: Terminal, is_decided: Callable[[], bool], lost: threading.Event
 ) -> int:
     """Waits until the command exits, and returns its exit code, or the negated number of the signal that killed it.
 
@@ -246,70 +244,6 @@ def write(pipe: int, data: bytes) -> None:
         os.write(pipe, data)
     except BrokenPipeError:
         pass  # somebody killed the watchdog
-
-
-class Terminal:
-    """The controlling terminal, if there is one. Only the foreground job may hand it to another process group."""
-
-    def __init__(self) -> None:
-        try:
-            self._file = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY)
-        except OSError:
-            self._file = -1
-        self._listener: subprocess.Popen[bytes] | None = None
-
-    def listen_in(self, group: int) -> None:
-        """Adds an idle `cat` process to `group`, to detect Ctrl-C even if the command catches it.
-
-        The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it.
-        """
-        if self._file >= 0:
-            # `cat` inherits the blocked signals. OSError: there is no cat, or the command has left its group.
-            with blocked(NOT_FOR_THE_LISTENER), suppress(OSError):
-                nowhere = subprocess.DEVNULL
-                self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
-
-    def stop_listening(self) -> int:
-        """Ends the listener. Returns SIGINT or SIGQUIT if the group has received it since `listen_in`, otherwise 0."""
-        if self._listener is None:
-            return 0
-        # The end of its input lets `cat` act on a pending signal first. SIGKILL would overtake that signal.
-        with self._listener as listener:
-            listener.send_signal(signal.SIGCONT)
-            try:
-                listener.communicate(timeout=LISTENER_EXIT_SECONDS)
-            except subprocess.TimeoutExpired:
-                listener.kill()
-        return -listener.returncode if -listener.returncode in (signal.SIGINT, signal.SIGQUIT) else 0
-
-    def give(self, group: int) -> bool:
-        """Makes `group` the foreground group. Returns False if this job is in the background or has no terminal."""
-        return self._move(os.getpgrp(), group)
-
-    def take_back(self, group: int) -> bool:
-        """Returns False and does nothing if `group` no longer has the terminal, for example after `bg`."""
-        return self._move(group, os.getpgrp())
-
-    def _move(self, source: int, target: int) -> bool:
-        # Block SIGTTOU, with which tcsetpgrp would otherwise suspend a background process.
-        with blocked(["SIGTTOU"]):
-            try:
-                foreground = os.tcgetpgrp(self._file) if self._file >= 0 else None
-                if foreground == source:
-                    os.tcsetpgrp(self._file, target)
-                return foreground in (source, target)
-            except OSError:
-                return False
-
-
-@contextmanager
-def blocked(names: Sequence[str]) -> Iterator[None]:
-    """Blocks the named signals in this thread."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {getattr(signal, name) for name in names})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def send(group: int, number: int) -> None:
