@@ -14,7 +14,7 @@ PROCESSES := -n 6 --dist loadfile
 # These bound pauses and the time to recover, so they do not share the processors with five other clusters.
 TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py tests/jepsen/test_short_mix.py \
 	tests/integration/test_leases.py::test_load_does_not_starve_keep_alives
-COMPUTING_CHECKS := check-types check-members check-recipes check-others
+COMPUTING_CHECKS := check-members check-recipes check-others
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise every process of pytest would compile all tests again
 
@@ -33,7 +33,7 @@ setup: $(STAMP) ## the virtual environment, with everything in it
 
 check: $(STAMP) ## layers, types, style, unit tests, and what releases offered; a minute or two
 	@$(MAKE) check-style
-	@$(MAKE) --jobs --output-sync check-clients $(COMPUTING_CHECKS)
+	@$(MAKE) --jobs --output-sync check-clients check-types $(COMPUTING_CHECKS)
 
 # What only computes runs beside what mostly waits, with a lower priority.
 test: ## what CI runs: check, Python 3.14, simulator, real processes, PyTorch, the compiled build, docs
@@ -260,7 +260,7 @@ test-torch-then-timed:
 	@$(MAKE) test-torch ONLY="not long"
 	$(PYTEST) -n 2 --dist loadfile -m "not long" $(TIMED)
 test-in-background:
-	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units docs
+	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units check-types docs
 test-simulator:
 	$(PYTEST) -m "not long" tests/sim tests/properties tests/differential
 

@@ -24,7 +24,16 @@ from typing import Mapping, NoReturn, Sequence
 PROGRAM = (sys.executable, "-m", "raftkv_cli")
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
-IMPORTED_BY_DAEMONS = ("raftkv.server.main", "raftkv_cli.commands.serve")
+IMPORTED_BY_DAEMONS = (
+    "raftkv.server.main",
+    "raftkv_cli.commands.serve",
+    # A member imports these only while it starts, because they need optional packages.
+    "lmdb",
+    "raftkv.server.protocols.etcd.gateway.gateway",
+    "raftkv.server.protocols.etcd.grpc.server",
+    "raftkv.server.protocols.etcd.server",
+    "raftkv.server.protocols.etcd.services",
+)
 READ_AT_START = ("LD_", "PYTHON", "MALLOC_", "FAKETIME")
 
 
