@@ -258,6 +258,7 @@ class Service:
         self.now_ms: Milliseconds = 0  # of the last tick or turn; deadlines are compared with it
         self._clock_base_ms: Milliseconds | None = None  # replicated time at the start of this leadership, if any
         self._leader_since_ms: Milliseconds = 0
+        self._failover_until_ms: Milliseconds = 0  # an election timeout after the last tick with a leader
         self._next_sweep_ms: Milliseconds = 0
         self.is_closing = False
         self.write_block: RaftKVError | None = None  # set by the owner while the disk is full: the error for new writes
@@ -274,6 +275,11 @@ class Service:
         why = self._store_check.why_missing() if self.may_lack_store else None
         self.may_lack_store = why is not None
         return why
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether this member knows no leader, and has known none within the last election timeout."""
+        return self._raft.leader == NO_NODE and self.now_ms >= self._failover_until_ms
 
     @property
     def limits_in_force(self) -> LimitsInForce:
@@ -484,8 +490,10 @@ class Service:
         self.space.tick(now_ms, self._proposed_writes.pending_bytes)
         self.watch_service.tick(now_ms)
         self._forwarding.expire_old_leader(now_ms)
-        if len(self.leader_wait) and self._raft.leader != NO_NODE:
-            self.leader_wait.submit_again(now_ms)
+        if self._raft.leader != NO_NODE:
+            self._failover_until_ms = now_ms + self._raft.election_timeout_ms
+            if len(self.leader_wait):
+                self.leader_wait.submit_again(now_ms)
         if now_ms < self._next_sweep_ms and not self._system_proposals.is_due:
             return
         self._next_sweep_ms = now_ms + SWEEP_INTERVAL_MS

@@ -60,10 +60,12 @@ class EtcdServer:
         return status_of(error)
 
     def refusal(self, metadata: Mapping[str, str]) -> Status | None:
-        """The error of a call that requires a leader (metadata `hasleader`) while this member knows none; otherwise
-        None.
+        """The error of a call that requires a leader (metadata `hasleader`) while this member has none; otherwise None.
+
+        A call that arrives during a failover waits for its end. The clients of a leader that has crashed arrive just
+        then, and Go's client gives up a watch after `no leader`. In etcd they find a member that has not noticed yet.
         """
-        if requires_leader(metadata) and not self.api.view.knows_leader:
+        if requires_leader(metadata) and self.api.service.is_leaderless:
             return status_of(NotLeader())
         return None
 

@@ -292,6 +292,19 @@ def test_which_errors_wait() -> None:
     assert not is_retriable(DeadlineExceeded(may_have_happened=True), is_idempotent=True)
 
 
+def test_a_call_that_needs_a_leader_is_not_refused_during_a_failover() -> None:
+    """Clients of a leader that has crashed arrive just then, and Go's client gives up a watch after `no leader`."""
+    rig = ServerRig(size=3)
+    server = rig.of(rig.cluster.followers()[0])
+    rig.cluster.pass_time(200)
+    rig.cluster.cut.update(rig.cluster.ids)
+    while server.api.view.knows_leader:
+        rig.cluster.pass_time(100)
+    assert server.refusal({"hasleader": "true"}) is None
+    rig.cluster.pass_time(2_000)
+    assert server.refusal({"hasleader": "true"}) == (14, "etcdserver: no leader")
+
+
 def test_a_call_that_needs_a_leader_now() -> None:
     rig = ServerRig(size=3)
     server: EtcdServer = rig.server
