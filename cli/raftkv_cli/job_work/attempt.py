@@ -35,6 +35,7 @@ KILL_SECONDS_MAX: Final = 2.0
 UPDATE_SHARE: Final = 0.05
 UPDATE_SECONDS_MAX: Final = 1.0
 """The supervisor learns of a renewal within UPDATE_SHARE of the TTL, and at most within this time."""
+RENEWAL_POLL_SECONDS: Final = 0.05
 
 
 def deadlines_of(now: float, validities: Iterable[tuple[float, float]], grace_seconds: float) -> Deadlines:
@@ -104,6 +105,7 @@ class Attempt:
             self._say(f"failed: {error}")
             await self._claim.fail(str(error), retry=False)
             return
+        await self._wait_for_renewal()
         if self._setup.stopping.is_set():
             await self._claim.nack()
             return
@@ -118,6 +120,18 @@ class Attempt:
         finally:
             await listing
         await self._report(ending)
+
+    async def _wait_for_renewal(self) -> None:
+        """Waits while a lease is still valid, but for too short a time to start the command.
+
+        After an outage a claim can succeed before its lease is renewed. The job would be given back and claimed again
+        until then.
+        """
+        while not (self._setup.stopping.is_set() or self._claim.lost.is_set()):
+            has_expired = any(valid_for <= 0 for valid_for, _ in self._started.validities())
+            if has_expired or lease_clock() < self._deadlines().stop_at:
+                return
+            await asyncio.sleep(RENEWAL_POLL_SECONDS)
 
     async def _supervised(self, words: list[str]) -> Ending:
         """Runs the command under a supervisor process, and returns how it ended once all its processes are gone."""

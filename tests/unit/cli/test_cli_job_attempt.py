@@ -22,7 +22,8 @@ async def test_a_full_cluster_takes_the_end_of_a_job_and_the_last_lines_of_a_fai
         jobs = cluster.connect().jobs("jobs", ttl=300)
         await jobs.submit("x", job_id="a", attempts=1)
         setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
-        attempt = Attempt(setup, SimpleNamespace(queue="jobs", claim=await jobs.claim(0)))
+        started = SimpleNamespace(queue="jobs", claim=await jobs.claim(0), validities=lambda: [(300, 300)])
+        attempt = Attempt(setup, started)
         attempt._supervised = run_command
         cluster.answer([ALARM, 0, 1, NOSPACE, True])
         await asyncio.wait_for(attempt.run(), 20)
@@ -30,3 +31,29 @@ async def test_a_full_cluster_takes_the_end_of_a_job_and_the_last_lines_of_a_fai
     finally:
         cluster.close()
     assert (job.state, [log["last_lines"] for log in job.logs]) == (state, ["the cause"] if code else [])
+
+
+@pytest.mark.parametrize("later", [300, 0], ids=["renewed", "expired"])
+async def test_a_job_that_is_claimed_at_the_end_of_an_outage_waits_for_its_lease(tmp_path, later):
+    """With 2 of 300 seconds left, the supervisor would refuse it, and the worker would claim it again at once."""
+    valid_for, starts = [2], []
+
+    async def run_command(words):
+        starts.append(valid_for[0])
+        return Ending(0)
+
+    cluster = Cluster(upkeep=False)
+    try:
+        jobs = cluster.connect().jobs("jobs", ttl=300)
+        await jobs.submit("x", job_id="a")
+        setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
+        started = SimpleNamespace(queue="jobs", claim=await jobs.claim(0), validities=lambda: [(valid_for[0], 300)])
+        attempt = Attempt(setup, started)
+        attempt._supervised = run_command
+        running = asyncio.create_task(attempt.run())
+        await asyncio.sleep(0)
+        valid_for[0] = later
+        await asyncio.wait_for(running, 20)
+    finally:
+        cluster.close()
+    assert starts == [later]
