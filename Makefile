@@ -68,12 +68,18 @@ clean: ## remove what was built, the virtual environment included
 
 ##@ Long
 
+CROWDS := tests/integration/test_recipes_faults.py
+MERGES := tests/integration/test_merge_platform.py
 test-long: ## long variations of what `test` runs, and every planted bug; an hour
-	@$(MAKE) test-long-units test-long-processes test-long-torch test-newest
+	@$(MAKE) test-long-units test-long-processes test-long-crowds test-merges test-long-torch test-newest
 test-long-units: $(STAMP)
 	$(LONG_PYTEST) $(PARALLEL) -m long tests/unit tests/sim tests/properties tests/differential
 test-long-processes: $(STAMP) network-tools
-	$(LONG_PYTEST) $(PARALLEL) -m "long and not patroni" tests/integration tests/jepsen tests/etcd_clients
+	$(LONG_PYTEST) $(PARALLEL) -m "long and not patroni" $(addprefix --ignore=,$(CROWDS) $(MERGES)) \
+		tests/integration tests/jepsen tests/etcd_clients
+# Up to 600 clients in one process renew leases of two seconds. That process needs a core of its own.
+test-long-crowds: $(STAMP) network-tools
+	$(LONG_PYTEST) -m long $(CROWDS)
 test-long-torch: network-tools
 	@$(MAKE) test-torch ONLY=long
 
@@ -99,7 +105,7 @@ test-damage: $(STAMP) ## bits flip in the files of members under load (FLIPS=100
 	FLIPS=$(FLIPS) $(LONG_PYTEST) -raP -n 2 -m long tests/integration/test_flipped_bits.py
 
 test-merges: $(STAMP) ## the merge platform of examples/, while schedulers, machines and members fail; ten minutes
-	$(LONG_PYTEST) -m long tests/integration/test_merge_platform.py
+	$(LONG_PYTEST) -m long $(MERGES)
 
 test-week: $(STAMP) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes
 	$(LONG_PYTEST) -raP -m long tests/integration/test_week.py

@@ -32,9 +32,10 @@ TARGETS: Final[dict[str, tuple[str, ...]]] = {
     "test-installs": (),
     "test-integrations": (),
     "test-compiled": (),
-    # The four parts of test-long. A failure in one neither hides the others nor repeats them.
+    # The parts of test-long, besides test-merges. A failure in one neither hides the others nor repeats them.
     "test-newest": (),
     "test-long-torch": (),
+    "test-long-crowds": (),
     "test-long-processes": (),
     "test-long-units": (),
     "test-damage": (),
