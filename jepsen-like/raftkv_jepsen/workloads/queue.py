@@ -25,7 +25,7 @@ TTL_S: Final = 2.0
 DRAIN_S: Final = 30.0
 DRAINERS: Final = 4
 WAITING_MAX: Final = 60
-"""More items than this are not put, so that the rest can be worked off in time."""
+"""No items are put while those that wait need this many claims, so that the rest can be worked off in time."""
 LATE_WRITES: Final = 0.2
 """So many workers try to write after they have given up their claim."""
 CANCELLED: Final = 0.1
@@ -87,7 +87,7 @@ class Queues(Workload):
         queue = self._queue(process, client)
         if process % 2:
             await self._work(process, queue, draw)
-        elif self._waiting < WAITING_MAX:
+        elif self._waiting * self.workers < WAITING_MAX:
             await self._put(process, queue)
 
     async def _put(self, process: int, queue: Queue) -> str:
