@@ -1,9 +1,9 @@
 """Link faults on plain loopback, for machines without network namespaces: a TCP proxy in front of every port.
 
-Members advertise the addresses of their proxies, so peers and clients go through them. The source port tells who has
-opened a connection: the kernel knows its socket, and /proc the process. A cut holds data back, as lost packets would:
-connections stay open and silent, and new ones are accepted but never answered. Delay is supported; loss and duplication
-are below TCP and are not.
+Members advertise the addresses of their proxies, so peers and clients go through them. The source port tells which
+member has connected to a peer port: the kernel knows its socket, and /proc the process. A cut holds data back, as lost
+packets would: connections stay open and silent, and new ones are accepted but never answered. Delay is supported; loss
+and duplication are below TCP and are not.
 """
 
 import os
@@ -61,6 +61,7 @@ class ProxyNetwork:
         self._holding: set[_Pipe] = set()
         """Pipes with data to send or to be closed."""
         self._targets: dict[socket.socket, tuple[str, int]] = {}
+        self._peer_ports: set[int] = set()
         self._owners: Callable[[], Mapping[int, str]] = dict
         self._places = [self._place(host) for host in self.hosts]
         self._ended = threading.Event()
@@ -74,6 +75,7 @@ class ProxyNetwork:
             listener.setblocking(False)
             self._targets[listener] = (host, target_port)
             self._selector.register(listener, selectors.EVENT_READ)
+        self._peer_ports.add(ports[3])
         client, client_behind, peer, peer_behind = (f"127.0.0.1:{port}" for port in ports)
         return Place(client, peer, listen=client_behind, listen_peer=peer_behind)
 
@@ -158,7 +160,10 @@ class ProxyNetwork:
         except OSError:
             source.close()
             return
-        owner = owner_of_port(address[1], listener.getsockname()[1], self._owners()) or CLIENTS
+        # Finding the owner takes hundreds of system calls, and after each this thread waits for the interpreter lock.
+        # If clients waited for that, they would time out and connect again faster than they are accepted.
+        is_peer = port in self._peer_ports
+        owner = (is_peer and owner_of_port(address[1], listener.getsockname()[1], self._owners())) or CLIENTS
         there, back = _Pipe(source, target, owner, host), _Pipe(target, source, host, owner)
         there.twin, back.twin = back, there
         for pipe in (there, back):
