@@ -79,10 +79,7 @@ def all_trees(meta: Meta, read: ReadPage) -> Trees:
     The two without a name in the file are called `free` and `main`, with a zero byte.
     """
     trees = {b"\0free": meta.free, b"\0main": meta.main}
-    level = {meta.main.root} if meta.main.depth else set()
-    for _ in range(meta.main.depth - 1):
-        level = {child for number in level for child in _children(read(number))}
-    for number in level:
+    for number in _leaves(meta.main, read):
         page = read(number)
         for offset in _offsets(page):
             value_bytes, flags, key_bytes = _NODE.unpack_from(page, offset)
@@ -90,6 +87,30 @@ def all_trees(meta: Meta, read: ReadPage) -> Trees:
                 key_end = offset + _NODE.size + key_bytes
                 trees[bytes(page[key_end - key_bytes : key_end])] = _tree(page[key_end : key_end + _TREE.size])
     return trees
+
+
+def is_free(wanted: int, free: Tree, read: ReadPage) -> bool:
+    """Whether the tree of free pages lists a page. Each of its values is a count, followed by page numbers."""
+    for number in _leaves(free, read):
+        page = read(number)
+        for offset in _offsets(page):
+            value_bytes, flags, key_bytes = _NODE.unpack_from(page, offset)
+            value = bytes(page[offset + _NODE.size + key_bytes :])
+            if flags & _IN_PAGES_OF_ITS_OWN:
+                first = int.from_bytes(value[:8], "little")
+                last = first + (_PAGE.size + value_bytes - 1) // len(page)
+                value = b"".join(map(read, range(first, last + 1)))[_PAGE.size :]
+            listed = memoryview(value)[:value_bytes].cast("Q")
+            if wanted in listed[1 : 1 + listed[0]]:
+                return True
+    return False
+
+
+def _leaves(tree: Tree, read: ReadPage) -> set[int]:
+    level = {tree.root} if tree.depth else set()
+    for _ in range(tree.depth - 1):
+        level = {child for number in level for child in _children(read(number))}
+    return level
 
 
 def changed_pages(old: Trees, new: Trees, read: ReadPage) -> tuple[set[int], set[int]]:

@@ -37,6 +37,7 @@ from raftkv.server.store.keyspace.lmdb_pages import (
     all_trees,
     changed_pages,
     find_small_value,
+    is_free,
     read_between,
     read_meta,
 )
@@ -202,7 +203,21 @@ class PageSums:
             self._repair(data, page)
         self.trees = self._find_trees(self._metas)
         if metas != self._metas:
+            self._check_next_commit(metas)
             self._follow(metas)
+
+    def _check_next_commit(self, metas: tuple[bytes, bytes]) -> None:
+        """Its meta page has no copy yet. But no commit removes a table, and each has a root of its own.
+
+        The root of an earlier commit would lead to outdated records.
+        """
+        try:
+            trees = self._find_trees(metas)
+            is_outdated = is_free(trees[b"\0main"].root, trees[b"\0free"], self._page)
+        except _NOT_A_TREE as error:
+            raise damage(self._path, f"its pages do not form a tree: {error}") from error
+        if is_outdated or self.trees.keys() - trees.keys():
+            raise damage(self._path, "its newest meta page does not lead to its tables")
 
     def _may_undo(self, metas: tuple[bytes, bytes], can_redo: CanRedo | None) -> bool:
         """Not if the commit's frame is there but damaged: then it was finished, and may be older than the log."""
@@ -396,7 +411,9 @@ class PageSums:
         self._view.release()
         self._view = memoryview(b"")
         if self._map is not None:
-            self._map.close()
+            # The traceback of an error about a damaged page may still hold views. Then the map ends with the last one.
+            with contextlib.suppress(BufferError):
+                self._map.close()
             self._map = None
 
 

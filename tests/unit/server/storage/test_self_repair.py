@@ -1,15 +1,18 @@
 """What a member does about a damaged store, decided on a data directory alone."""
 
+import mmap
+import random
 from functools import partial
 
 import pytest
 
-from raftkv.errors import Diverged
+from raftkv.errors import Corruption, Diverged
 from raftkv.server.storage import self_repair
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, can_redo, on_whole, repair, take_store_damage
 from raftkv.server.store.keyspace.keyspace import HEAD, META, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.lmdb_pages import read_meta
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, damage
 from raftkv.server.store.meta import STATE_KEY, StoredState, load_state
 from raftkv.server.wal.disk import RealDisk
@@ -128,3 +131,39 @@ def test_a_commit_without_checksums_stays_if_the_log_may_not_repeat_it(directory
     compact(directory)
     commit_without_checksums(directory, before, after, torn_bytes)
     assert state_after_start(directory) == (after, b"newer value")
+
+
+MAIN_DEPTH_AT, MAIN_ROOT_AT = 94, 128  # in a meta page
+
+
+@pytest.mark.parametrize("offset", [MAIN_DEPTH_AT, MAIN_ROOT_AT])
+def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_reported(directory, offset):
+    """Every page is tried as the root. After any other error the member would end instead of repairing itself."""
+    keyspace, draw = LmdbKeyspace.open(str(directory.store_file), LIMITS), random.Random(1)
+    for _ in range(4):
+        items = [(b"%02d" % number, draw.randbytes(100 if number % 20 else 6000)) for number in range(40)]
+        keyspace.commit([TableChange(HEAD, items), TableChange(META, [(STATE_KEY, StoredState().pack())])])
+    keyspace.close()
+    commit_without_checksums(directory, 2, 3)
+    files = files_of(directory)
+    data = files[directory.store_file]
+    at = offset + max((0, mmap.PAGESIZE), key=lambda start: read_meta(data[start:]).transaction)
+    for number in range(len(data) // mmap.PAGESIZE):
+        files[directory.store_file] = data[:at] + bytes([number]) + data[at + 1 :]
+        for file in directory.store_path.iterdir():
+            file.write_bytes(files[file])
+        try:
+            outcome = state_after_start(directory)
+        except Corruption as error:
+            outcome = error.details["file"]
+        assert outcome in ((2, b"older value"), str(directory.store_file)), number
+
+
+def test_a_commit_without_checksums_that_frees_many_pages_is_not_taken_for_damage(directory):
+    """The list of those pages does not fit into one."""
+    keyspace = LmdbKeyspace.open(str(directory.store_file), LIMITS)
+    for value in (bytes(5 << 20), b""):
+        keyspace.commit([TableChange(HEAD, [(b"large", value)])])
+    keyspace.close()
+    commit_without_checksums(directory, 2, 2)
+    assert state_after_start(directory) == (2, b"newer value")
