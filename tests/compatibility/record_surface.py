@@ -968,10 +968,16 @@ def document(address, path):
     login = {"Authorization": "Basic " + base64.b64encode(":".join(ROOT).encode()).decode()}
     ends_at = time.monotonic() + START_S_MAX
     status, body = answer_of(address, "GET", path, login)
-    while re.search('"complete": ?false', body) and time.monotonic() < ends_at:
+    while status == 200 and is_counting(body) and time.monotonic() < ends_at:
         time.sleep(0.05)
         status, body = answer_of(address, "GET", path, login)
     return json.loads(body) if status == 200 else None
+
+
+def is_counting(body):
+    """Whether the member has left out what took it too long. A later request gets that."""
+    lacks_failures = '"set_aside"' in body and '"kind"' in body and '"timed_out"' not in body  # one queue of jobs
+    return lacks_failures or re.search('"complete": ?false|"counts": ?null', body)
 
 
 def documents(address, paths):
