@@ -21,6 +21,8 @@ import time
 import traceback
 from typing import Mapping, NoReturn, Sequence
 
+from raftkv.common.queued_output import drain_output
+
 PROGRAM = (sys.executable, "-m", "raftkv_cli")
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
@@ -169,6 +171,7 @@ def _become_daemon(request: dict[str, object], stdout: int, stderr: int) -> NoRe
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
+        drain_output()
         os._exit(code)
 
 
