@@ -58,6 +58,11 @@ class Flip:
         return f"bit {self.bit} of byte {self.offset} of {self.file}"
 
 
+def has_bits(path: Path) -> bool:
+    """A member that is killed between opening a file and writing to it leaves the file empty."""
+    return path.is_dir() or (path.exists() and path.stat().st_size > 0)
+
+
 def flip(
     draw: random.Random,
     data_directory: Path,
@@ -65,9 +70,10 @@ def flip(
     flip_bit: Callable[[Path, int, int], None] = flip_bit,
 ) -> Flip:
     """Flips one bit of a byte in use. The member may run."""
-    name = draw.choice([name for name in files if (data_directory / name).exists()])
+    name = draw.choice([name for name in files if has_bits(data_directory / name)])
     if name == "wal":
-        name = str(draw.choice(sorted((data_directory / "wal").glob("*.wal"))).relative_to(data_directory))
+        segments = sorted(filter(has_bits, (data_directory / "wal").glob("*.wal")))
+        name = str(draw.choice(segments).relative_to(data_directory))
     path = data_directory / name
     used = [place_in_store(draw, path)] if name == STORE else [at for at, byte in enumerate(path.read_bytes()) if byte]
     offset, bit = draw.choice(used or [0]), draw.randrange(8)
