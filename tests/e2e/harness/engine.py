@@ -67,22 +67,25 @@ def run(
     given: str = "",
     folder: Path | None = None,
 ) -> str:
-    """Run to the end and return stdout; on failure the exception's notes hold what it printed."""
-    done = subprocess.run(
-        command,
-        env=environment,
-        cwd=folder,
-        input=given,
-        capture_output=True,
-        text=True,
-        timeout=seconds_max,
-        check=False,
-    )
-    if done.returncode != 0:
-        error = subprocess.CalledProcessError(done.returncode, list(command), done.stdout, done.stderr)
-        error.add_note((done.stdout + done.stderr)[-4000:])
+    """Run to the end and return stdout; on failure the exception's notes hold what it printed.
+
+    A timeout or Ctrl-C ends the command's children, too.
+    """
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        command, env=environment, cwd=folder, stdin=pipe, stdout=pipe, stderr=pipe, text=True, process_group=0
+    ) as process:
+        try:
+            stdout, stderr = process.communicate(given, seconds_max)
+        except BaseException:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            raise
+    if process.returncode != 0:
+        error = subprocess.CalledProcessError(process.returncode, list(command), stdout, stderr)
+        error.add_note((stdout + stderr)[-4000:])
         raise error
-    return done.stdout
+    return stdout
 
 
 @contextlib.contextmanager
