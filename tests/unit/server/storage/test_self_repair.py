@@ -12,7 +12,7 @@ from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, can_redo, on_whole, repair, take_store_damage
 from raftkv.server.store.keyspace.keyspace import HEAD, META, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.keyspace.lmdb_pages import read_meta
+from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, read_meta
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, damage
 from raftkv.server.store.meta import STATE_KEY, StoredState, load_state
 from raftkv.server.wal.disk import RealDisk
@@ -136,9 +136,17 @@ def test_a_commit_without_checksums_stays_if_the_log_may_not_repeat_it(directory
 MAIN_DEPTH_AT, MAIN_ROOT_AT = 94, 128  # in a meta page
 
 
-@pytest.mark.parametrize("offset", [MAIN_DEPTH_AT, MAIN_ROOT_AT])
-def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_reported(directory, offset):
-    """Every page is tried as the root. After any other error the member would end instead of repairing itself."""
+@pytest.mark.parametrize(
+    "changes_of",
+    [
+        lambda meta, pages: [(MAIN_DEPTH_AT, number) for number in range(pages)],
+        lambda meta, pages: [(MAIN_ROOT_AT, number) for number in range(pages)],
+        lambda meta, pages: [(offset, byte ^ 1 << offset % 8) for offset, byte in enumerate(meta)],
+    ],
+    ids=["any depth", "every page as the root", "a bit of every byte"],
+)
+def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_reported(directory, changes_of):
+    """After any other error the member would end instead of repairing itself."""
     keyspace, draw = LmdbKeyspace.open(str(directory.store_file), LIMITS), random.Random(1)
     for _ in range(4):
         items = [(b"%02d" % number, draw.randbytes(100 if number % 20 else 6000)) for number in range(40)]
@@ -147,16 +155,16 @@ def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_repo
     commit_without_checksums(directory, 2, 3)
     files = files_of(directory)
     data = files[directory.store_file]
-    at = offset + max((0, mmap.PAGESIZE), key=lambda start: read_meta(data[start:]).transaction)
-    for number in range(len(data) // mmap.PAGESIZE):
-        files[directory.store_file] = data[:at] + bytes([number]) + data[at + 1 :]
+    newest = max((0, mmap.PAGESIZE), key=lambda start: read_meta(data[start:]).transaction)
+    for offset, byte in changes_of(data[newest : newest + META_BYTES], len(data) // mmap.PAGESIZE):
+        files[directory.store_file] = data[: newest + offset] + bytes([byte]) + data[newest + offset + 1 :]
         for file in directory.store_path.iterdir():
             file.write_bytes(files[file])
         try:
             outcome = state_after_start(directory)
         except Corruption as error:
             outcome = error.details["file"]
-        assert outcome in ((2, b"older value"), str(directory.store_file)), number
+        assert outcome in ((2, b"older value"), str(directory.store_file)), (offset, byte)
 
 
 def test_a_commit_without_checksums_that_frees_many_pages_is_not_taken_for_damage(directory):
