@@ -58,6 +58,7 @@ class Meta:
     last_page: int
     free: Tree
     main: Tree
+    flags: tuple[int, int]  # of both trees; no commit changes them
 
 
 Trees: TypeAlias = dict[bytes, Tree]
@@ -70,7 +71,8 @@ def read_meta(page: bytes) -> Meta | None:
     magic, _, free, main, last_page, transaction = _META.unpack_from(page, _PAGE.size)
     if magic != MAGIC:
         return None
-    return Meta(_TREE.unpack(free)[0], transaction, last_page, _tree(free), _tree(main))
+    (page_bytes, free_flags, *_), (_, main_flags, *_) = _TREE.unpack(free), _TREE.unpack(main)
+    return Meta(page_bytes, transaction, last_page, _tree(free), _tree(main), (free_flags, main_flags))
 
 
 def all_trees(meta: Meta, read: ReadPage) -> Trees:

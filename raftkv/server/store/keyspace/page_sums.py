@@ -10,7 +10,8 @@ When the store is opened, its meta pages say how it relates to the last frame:
 - One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before
   are all still there and are checked. Those of that commit cannot be, so it is undone if it can be done again from the
   log. Otherwise they get their checksums now.
-- Neither is known: the file is another one, or was used by a version without checksums. All pages get them now.
+- Neither is known: the file is another one, or was used by a version without checksums, or the frames are
+  damaged. All pages get checksums now, with a warning.
 - Anything else is damage.
 
 A commit copies what it leaves unchanged in a page, so the pages that it replaced are checked as well: otherwise damage
@@ -26,12 +27,13 @@ import time
 from array import array
 from functools import partial
 from threading import Lock
-from typing import Callable, Final, TypeAlias
+from typing import Callable, Final, Iterator, TypeAlias
 
 from raftkv.errors import Corruption
 from raftkv.server.store.keyspace.lmdb_pages import (
     META_BYTES,
     PAGE_SIZES,
+    Meta,
     Tree,
     Trees,
     all_trees,
@@ -59,8 +61,13 @@ _CHECKED_FROM: Final = 8  # the frame's checksum covers what follows it
 _TRANSACTION_BYTES: Final = 8  # at the end of a meta page
 REWRITTEN_FROM_BYTES: Final = 256 * 1024
 _NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
+_PAGES_MAX: Final = 2**32
 _NOT_IN_USE: Final = 0  # a checksum of 0 is kept as 1
 _NOT_A_TREE: Final = (IndexError, ValueError, TypeError, struct.error)  # what damaged pages raise when they are read
+_UNCHECKED: Final = (
+    "%s cannot be checked, and gets new checksums. The old ones are damaged, or are those of another file, or a "
+    "version without checksums has used it. If the disk may have damaged it, too: " + REPLACE_MEMBER
+)
 
 FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]  # from a table's name and a key to a small value
 CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]  # of a commit, from the states before and after it
@@ -186,6 +193,8 @@ class PageSums:
         if self._load() and self._flips_back:
             metas = self._with_bits_flipped_back(metas)
         if not self._sums or self._is_unknown(metas):
+            if os.path.exists(self._path + SUMS_SUFFIX):
+                log.warning(_UNCHECKED, self._path)
             self._begin(metas)
             return
         repaired = self._repaired_pages()
@@ -211,11 +220,12 @@ class PageSums:
 
         The root of an earlier commit would lead to outdated records.
         """
-        try:
+        old, new = self._newest(self._metas), self._newest(metas)
+        if new.flags != old.flags or new.last_page >= _PAGES_MAX:
+            raise damage(self._path, "its newest meta page has impossible values")
+        with self._reading_trees():
             trees = self._find_trees(metas)
-            is_outdated = is_free(trees[b"\0main"].root, trees[b"\0free"], self._page)
-        except _NOT_A_TREE as error:
-            raise damage(self._path, f"its pages do not form a tree: {error}") from error
+            is_outdated = is_free(new.main.root, new.free, self._page)
         if is_outdated or self.trees.keys() - trees.keys():
             raise damage(self._path, "its newest meta page does not lead to its tables")
 
@@ -223,11 +233,9 @@ class PageSums:
         """Not if the commit's frame is there but damaged: then it was finished, and may be older than the log."""
         if can_redo is None or not self._log_bytes:
             return False
-        try:
+        with self._reading_trees():
             before, after = self._find_trees(self._metas), self._find_trees(metas)
             return can_redo(partial(self._find_value, before), partial(self._find_value, after))
-        except _NOT_A_TREE as error:
-            raise damage(self._path, f"its pages do not form a tree: {error}") from error
 
     def _find_value(self, trees: Trees, table: bytes, key: bytes) -> bytes | None:
         return find_small_value(trees.get(table, Tree()), key, lambda number: self._read(number, 1))
@@ -240,7 +248,6 @@ class PageSums:
         if metas[newest] != self._metas[newest]:
             if metas[older] == self._metas[older]:
                 raise damage(self._path, "its newest meta page was changed", newest * self._page_bytes)
-            log.info("%s gets new checksums: it is another file, or was used by a version without them", self._path)
             return True
         # The older page may have been written by one more commit. That one cannot lead to the same trees.
         is_next = _transaction(metas[older]) == known[newest] + 1
@@ -312,7 +319,7 @@ class PageSums:
 
     def _follow(self, metas: tuple[bytes, bytes]) -> None:
         """Note the pages that have changed since the last known state, and check those that were replaced."""
-        try:
+        with self._reading_trees():
             self._map_all()
             trees = self._find_trees(metas)
             gone, added = changed_pages(self.trees, trees, self._page)
@@ -323,8 +330,6 @@ class PageSums:
                     raise self.damage(number)
             self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
             sums = self._compute(numbers)
-        except _NOT_A_TREE as error:
-            raise damage(self._path, f"its pages do not form a tree: {error}") from error
         self._apply(replaced, numbers, sums)
         self._metas, self.trees = metas, trees
         with self._lock:
@@ -380,11 +385,22 @@ class PageSums:
 
     # Reading the store's file.
 
+    @contextlib.contextmanager
+    def _reading_trees(self) -> Iterator[None]:
+        """Raise Corruption in place of the errors that damaged pages cause."""
+        try:
+            yield
+        except _NOT_A_TREE as error:
+            raise damage(self._path, f"its pages do not form a tree: {error}") from error
+
     def _find_trees(self, metas: tuple[bytes, bytes]) -> Trees:
+        return all_trees(self._newest(metas), self._page)
+
+    def _newest(self, metas: tuple[bytes, bytes]) -> Meta:
         meta = read_meta(max(metas, key=_transaction))
         if meta is None:
             raise damage(self._path, "it has no meta page")
-        return all_trees(meta, self._page)
+        return meta
 
     def _read_metas(self) -> tuple[bytes, bytes]:
         first, second = (os.pread(self.file, META_BYTES, offset) for offset in (0, self._page_bytes))

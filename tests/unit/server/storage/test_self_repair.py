@@ -133,7 +133,7 @@ def test_a_commit_without_checksums_stays_if_the_log_may_not_repeat_it(directory
     assert state_after_start(directory) == (after, b"newer value")
 
 
-MAIN_DEPTH_AT, MAIN_ROOT_AT = 94, 128  # in a meta page
+FREE_FLAGS_AT, MAIN_DEPTH_AT, MAIN_ROOT_AT = 44, 94, 128  # in a meta page
 
 
 @pytest.mark.parametrize(
@@ -141,18 +141,22 @@ MAIN_DEPTH_AT, MAIN_ROOT_AT = 94, 128  # in a meta page
     [
         lambda meta, pages: [(MAIN_DEPTH_AT, number) for number in range(pages)],
         lambda meta, pages: [(MAIN_ROOT_AT, number) for number in range(pages)],
+        lambda meta, pages: [(FREE_FLAGS_AT, meta[FREE_FLAGS_AT] ^ 1 << bit) for bit in range(8)],
         lambda meta, pages: [(offset, byte ^ 1 << offset % 8) for offset, byte in enumerate(meta)],
     ],
-    ids=["any depth", "every page as the root", "a bit of every byte"],
+    ids=["any depth", "every page as the root", "any flag", "a bit of every byte"],
 )
-def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_reported(directory, changes_of):
+@pytest.mark.parametrize(("applied", "value"), [(3, b"older value"), (2, b"newer value")], ids=["undone", "kept"])
+def test_damage_in_the_meta_page_of_a_commit_without_checksums_is_harmless_or_reported(
+    directory, changes_of, applied, value
+):
     """After any other error the member would end instead of repairing itself."""
     keyspace, draw = LmdbKeyspace.open(str(directory.store_file), LIMITS), random.Random(1)
     for _ in range(4):
         items = [(b"%02d" % number, draw.randbytes(100 if number % 20 else 6000)) for number in range(40)]
         keyspace.commit([TableChange(HEAD, items), TableChange(META, [(STATE_KEY, StoredState().pack())])])
     keyspace.close()
-    commit_without_checksums(directory, 2, 3)
+    commit_without_checksums(directory, 2, applied)
     files = files_of(directory)
     data = files[directory.store_file]
     newest = max((0, mmap.PAGESIZE), key=lambda start: read_meta(data[start:]).transaction)
@@ -164,7 +168,7 @@ def test_a_commit_without_checksums_whose_meta_page_is_damaged_is_undone_or_repo
             outcome = state_after_start(directory)
         except Corruption as error:
             outcome = error.details["file"]
-        assert outcome in ((2, b"older value"), str(directory.store_file)), (offset, byte)
+        assert outcome in ((2, value), str(directory.store_file)), (offset, byte)
 
 
 def test_a_commit_without_checksums_that_frees_many_pages_is_not_taken_for_damage(directory):

@@ -329,6 +329,18 @@ def test_lost_or_damaged_checksums_are_made_again(tmp_path):
         reopen(path)
 
 
+@pytest.mark.parametrize("offsets", [{SUMS_SUFFIX: [0]}, {"": [146, 4096 + 146]}], ids=["checksums", "meta pages"])
+def test_a_store_that_cannot_be_checked_is_opened_with_one_warning(tmp_path, caplog, offsets):
+    path = made_store(tmp_path)
+    for suffix, places in offsets.items():
+        for offset in places:
+            flip(path + suffix, offset)
+    reopen(path)
+    reopen(path)
+    (warning,) = (record for record in caplog.records if record.levelname == "WARNING")
+    assert "cannot be checked" in warning.getMessage()
+
+
 def test_the_file_with_the_checksums_stays_small(tmp_path, monkeypatch):
     monkeypatch.setattr(page_sums, "REWRITTEN_FROM_BYTES", 8192)
     path = str(tmp_path / "store.lmdb")
