@@ -511,7 +511,10 @@ class Service:
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
-            self.watch_service.end_all(self._redirects.no_quorum())
+            # Not at once: when a leader falls silent, the answers to the first pre-vote may still be on their way.
+            # Unlike a read, a watch that Go's client has lost in this way is not tried again.
+            if self.is_leaderless:
+                self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
             self._system_proposals.propose_missing(
                 now_ms, self._clock_ms(), leading=raft.role == LEADER, delays_alarm=self.space.delays_alarm

@@ -405,6 +405,27 @@ def test_streams_end_when_the_member_cannot_deliver_events(run: Run, metadata: d
     run(scenario())
 
 
+def test_a_stream_outlasts_the_wait_for_the_answers_to_a_pre_vote(run: Run) -> None:
+    """When its leader hangs, a follower has not heard from any member for an election timeout."""
+
+    async def scenario() -> None:
+        rig = ServerRig(size=3)
+        server = rig.of(rig.cluster.followers()[0])
+        client = WatchClient(rig, server=server, metadata={"hasleader": "true"})
+        client.create()
+        rig.cluster.pass_time(200)
+        client.received()
+        rig.cluster.cut.update(rig.cluster.ids)
+        while server.api.view.knows_leader:
+            rig.cluster.pass_time(100)
+        rig.cluster.pass_time(500)
+        assert client.call.ended == []
+        rig.cluster.pass_time(1_000)
+        assert client.call.ended == [(14, "etcdserver: no leader")]
+
+    run(scenario())
+
+
 def test_streams_end_with_the_member() -> None:
     client = WatchClient(ServerRig())
     client.create()
