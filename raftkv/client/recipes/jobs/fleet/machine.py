@@ -6,6 +6,7 @@ ended.
 """
 
 import asyncio
+import math
 import socket
 from contextlib import suppress
 from functools import partial
@@ -16,7 +17,7 @@ from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IDLE_S, UPKEEP_S
-from raftkv.client.recipes.base.outages import through_outages, while_valid
+from raftkv.client.recipes.base.outages import PAUSE_S, pause, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
@@ -39,7 +40,7 @@ from raftkv.client.recipes.jobs.resources import checked_resources
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
+from raftkv.errors import ClientClosed, InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
 
 __all__ = ["Interruption", "Machine", "Started"]
 
@@ -113,6 +114,8 @@ class Machine:
         self._changed = asyncio.Event()
         self._stopped = asyncio.Event()
         self._busy_at = 0.0
+        self._available_since = math.inf
+        """Since when this machine can get offers: it is present, and its last look at the queues was answered."""
 
     def stop(self) -> None:
         """Start no more jobs. The running jobs are not notified."""
@@ -145,6 +148,7 @@ class Machine:
         async def while_present() -> None:
             presence = await enter_lease(kv, min(PRESENCE_S, self._ttl), None, "the presence of this machine")
             self._published = {}
+            self._available_since = monotonic()
             try:
                 loops = [keep_trying(kv, "start jobs", partial(self._take_offers, presence, run_job), LeaseNotFound)]
                 for queue, jobs in self._queues.items():
@@ -154,6 +158,7 @@ class Machine:
                 await side_by_side(*loops, presence.lost.wait())
                 raise LockLost("the presence of this machine has expired")
             finally:
+                self._available_since = math.inf
                 with suppress(TimeoutError):
                     async with asyncio.timeout(STOP_S):
                         await presence.end()
@@ -186,25 +191,30 @@ class Machine:
         await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker, is_machine=True)
 
     async def _until_idle(self, seconds: float | None) -> None:
-        """Return when no job has run for `seconds`. With None, never return."""
+        """Return when no job has run for `seconds`, and none is to be expected. With None, never return."""
         if seconds is None:
             await asyncio.Future()
             return
         while True:
             busy_at = self._busy_at
             await asyncio.sleep(max(busy_at + seconds - monotonic(), 0.1))
-            if self._starts or (monotonic() < busy_at + OFFER_S_MAX and await self._may_get_offer()):
+            if self._starts or await self._may_get_offer():
                 continue
             if not self._starts and busy_at == self._busy_at:  # a job may have run meanwhile
                 return
 
     async def _may_get_offer(self) -> bool:
-        """Whether one of the queues has queued jobs, or does not answer."""
+        """Whether the queues do not answer, or have queued jobs that a placer may not have had the time to offer."""
         firsts = [page(jobs._prefix + b"q/", limit=1, keys_only=True) for jobs in self._queues.values()]
         try:
-            return any(found.kvs for found in await read(self._kv, *firsts))
+            has_jobs = any(found.kvs for found in await read(self._kv, *firsts))
+        except ClientClosed:
+            raise
         except RaftKVError:
+            self._available_since = max(self._available_since, monotonic())
+            await pause(self._kv, PAUSE_S)
             return True
+        return has_jobs and monotonic() < max(self._busy_at, self._available_since) + OFFER_S_MAX
 
     async def _leave(self) -> None:
         """Withdraw from the jobs that have not started, and withdraw the unused requests to the pool."""

@@ -245,6 +245,23 @@ async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
     assert [run.id for run in site.runs] == ["1"]
 
 
+@pytest.mark.parametrize("idle_timeout", [1, 30, 60])
+@pytest.mark.parametrize("seconds", [3, 8, 20, 45, 59, 140])
+def test_an_outage_does_not_end_an_idle_machine_while_jobs_are_queued(monkeypatch, seconds, idle_timeout):
+    @in_virtual_time
+    async def scenario(site):
+        await site.jobs.submit_all([job("first", 2, gpu=8), job("second", 1, gpu=8)])
+        machine = site.add("a", GPUS, idle_timeout=idle_timeout, ttl=10)
+        await site.until(lambda: site.running)
+        site.world.cluster.disconnect()
+        await asyncio.sleep(seconds)
+        site.world.cluster.reconnect()
+        await asyncio.wait_for(machine, 120)
+        assert [one.state for one in await site.jobs.list()] == ["succeeded"] * 2
+
+    scenario(monkeypatch)
+
+
 @in_virtual_time
 async def test_idle_machines_write_nothing(site):
     await with_machines(site, "a", "b", "c")
