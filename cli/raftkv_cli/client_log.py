@@ -32,9 +32,12 @@ class Lines(logging.Handler):
                     self._printed.add(kind)
                     write_message(self._verb, f"{code}: {message}; {WAITING if kind == WAITING else doing}")
             case _:
-                # Drop the sentence that recommends a lease process: the command line never uses one (see connect.py).
-                sentences = record.getMessage().split(". ")
-                write_message(self._verb, ". ".join(each for each in sentences if "lease_process" not in each))
+                write_message(self._verb, text_of(record))
+
+
+def text_of(record: logging.LogRecord) -> str:
+    """The message without the sentence that recommends a lease process: the command line uses none (see connect.py)."""
+    return ". ".join(each for each in record.getMessage().split(". ") if "lease_process" not in each)
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from raftkv_cli.leftovers import WAIT, Leftovers, Rules, Sent
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
-from raftkv_cli.stop_signals import STOPPING
+from raftkv_cli.stop_signals import STOPPING, counts
 from raftkv_cli.terminal import Terminal
 from raftkv_cli.time_limit import TimeLimit
 
@@ -63,7 +63,8 @@ def run_while_held(
 
     `is_valid` says whether the lease is certainly still valid; a suspended command is not resumed until it is. The
     numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C counts as a
-    stop signal even if only the command gets it from the terminal, and catches it.
+    stop signal even if only the command gets it from the terminal, and catches it. So does, for every command, a
+    terminal that is closed while the command has it.
     """
     received = [] if received is None else received
     if not hasattr(os, "killpg"):
@@ -101,17 +102,19 @@ def run_while_held(
             ).start()
         try:
             try:
-                code = wait(child, terminal, lambda: lost.is_set() or is_valid(), lost)
+                code = wait(child, mark, terminal, lambda: lost.is_set() or is_valid(), lost)
             finally:
+                has_hung_up = terminal.has_hung_up()
                 had_terminal = terminal.take_back(group)
-                typed = terminal.stop_listening()
+                heard = terminal.stop_listening()
             # While the command had the terminal, Ctrl-C went only to its process group and not to this process. So
             # infer it from the command's exit code, or from the listener process.
             is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
             is_interrupted = is_interrupted and signal.SIGINT not in received
-            if typed or is_interrupted:
-                received.append(typed or signal.SIGINT)
-                target.forwarded.append(Sent.now(received[-1]))  # the terminal sent it; the real time is unknown
+            missed = heard or (signal.SIGINT if is_interrupted else signal.SIGHUP if has_hung_up else 0)
+            if missed and counts(missed, received):
+                received.append(missed)
+                target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
             stopped_by = received[-1] if received else 0
             leftovers = Leftovers(group, mark, rules, target.forwarded, lost)
             if lost.is_set():
@@ -126,9 +129,9 @@ def run_while_held(
             ended.set()
             was_lost = lost.is_set()
             target.clear()
-        if is_interrupted:
-            # Pass Ctrl-C on, or a script that waits for this process would continue.
-            os.killpg(os.getpgrp(), signal.SIGINT)
+        if is_interrupted or has_hung_up:
+            # Pass the terminal's signal on, or a script that waits for this process would continue.
+            os.killpg(os.getpgrp(), signal.SIGINT if is_interrupted else signal.SIGHUP)
     # A signal that arrived after the command's exit also counts, unless the work had already succeeded. A service
     # manager may have signalled the command before this process.
     if received and (code or rules.leftovers == WAIT):
@@ -150,13 +153,17 @@ def enforce_time_limit(limit: TimeLimit, group: int, mark: str, ended: threading
 
 
 def wait(
-    child: "subprocess.Popen[bytes]", terminal: Terminal, is_decided: Callable[[], bool], lost: threading.Event
+    child: "subprocess.Popen[bytes]",
+    mark: str,
+    terminal: Terminal,
+    is_decided: Callable[[], bool],
+    lost: threading.Event,
 ) -> int:
     """Waits until the command exits, and returns its exit code, or the negated number of the signal that killed it.
 
     When the command is suspended, this process suspends itself too, so that the shell sees a stopped job. After `fg` or
     `bg`, it waits until `is_decided` says that the lease is known to be valid or lost, and resumes the command only if
-    it is valid.
+    it is valid. Descendants in other process groups, which Ctrl-Z does not reach, are suspended and resumed with it.
     """
     while True:
         _, status = os.waitpid(child.pid, os.WUNTRACED)
@@ -165,13 +172,16 @@ def wait(
             return child.returncode
         # A command that was suspended only for using the terminal is given the terminal, if possible, and resumed.
         wants_terminal = os.WSTOPSIG(status) in (signal.SIGTTIN, signal.SIGTTOU)
+        others: list[int] = []
         if not (wants_terminal and terminal.give(child.pid)):
             terminal.take_back(child.pid)
+            others = process_tree.suspend_outside(child.pid, mark)
             stop_this_job()
             while not is_decided():
                 lost.wait(CHECK_SECONDS)
             terminal.give(child.pid)
         if not lost.is_set():
+            process_tree.resume(others)
             send(child.pid, signal.SIGCONT)
 
 
@@ -202,21 +212,22 @@ class Target:
         self._group = group
         # `received` includes signals from before `forward` was installed.
         for number in {*self._early, *self._received}:
-            self._send(number)
+            self._send(number, number in self._received)
 
     def clear(self) -> None:
         self._group = 0
 
     def forward(self, number: int, _frame: FrameType | None) -> None:
-        if number in STOPPING:
+        is_counted = number in STOPPING and counts(number, self._received)
+        if is_counted:
             self._received.append(number)
         if self._group:
-            self._send(number)
+            self._send(number, is_counted)
         else:
             self._early.append(number)
 
-    def _send(self, number: int) -> None:
-        if number in STOPPING:
+    def _send(self, number: int, is_counted: bool) -> None:
+        if is_counted:
             self.forwarded.append(Sent.now(number))
         send(self._group, number)
 

@@ -111,6 +111,34 @@ def send(group: int, mark: str, number: int) -> bool:
     return is_any or bool(found)
 
 
+def suspend_outside(group: int, mark: str) -> list[int]:
+    """Suspends the processes with the mark that are not in the group. Returns the pids of those that were running."""
+    seen: set[int] = set()
+    suspended: list[int] = []
+    while pids := [pid for pid in find(0, mark) if pid not in seen]:  # repeated, because one may have forked meanwhile
+        seen.update(pids)
+        count = len(suspended)
+        for pid in pids:
+            try:
+                if os.getpgid(pid) != group and status(pid)[0] != b"T":
+                    os.kill(pid, signal.SIGSTOP)  # SIGTSTP has no effect on a daemon
+                    suspended.append(pid)
+            except OSError:
+                pass  # it has ended, or belongs to another user
+        if len(suspended) == count:
+            break
+    return suspended
+
+
+def resume(pids: Sequence[int]) -> None:
+    """Resumes processes, the youngest first, so that a parent does not find its child suspended."""
+    for pid in reversed(pids):
+        try:
+            os.kill(pid, signal.SIGCONT)
+        except (ProcessLookupError, PermissionError):
+            pass
+
+
 def terminate(group: int, mark: str, grace_seconds: float) -> None:
     """Sends SIGTERM and SIGCONT to all of the command's processes, and SIGKILL to those left after `grace_seconds`."""
     ends_at = time.monotonic() + grace_seconds

@@ -8,12 +8,21 @@ import os
 import signal
 from contextlib import ExitStack, suppress
 from types import FrameType
+from typing import Sequence
 
 from raftkv.client.recipes.base.reports import ENDING_SIGNALS
 from raftkv_cli import exit_codes
 from raftkv_cli.signals import Terminated, handled
 
 STOPPING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
+
+
+def counts(number: int, received: Sequence[int]) -> bool:
+    """Whether a stop signal counts after those that were received.
+
+    SIGHUP is never a second signal: a closed terminal causes one from the shell and one from the kernel.
+    """
+    return not received or number != getattr(signal, "SIGHUP", None)
 
 
 class StopSignals:
@@ -39,6 +48,8 @@ class StopSignals:
         self._handlers.enter_context(handled(ENDING_SIGNALS, self._handle))
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
+        if not counts(number, self.received):
+            return
         if not self.received:
             self.received.append(number)
             self._deferred = number

@@ -1,6 +1,7 @@
-"""Hands the controlling terminal to a command's process group, and notices Ctrl-C while that group has it."""
+"""Hands the controlling terminal to a command's process group, and notices the signals that only this group gets."""
 
 import os
+import select
 import signal
 import subprocess
 from contextlib import contextmanager, suppress
@@ -8,6 +9,7 @@ from typing import Iterator, Sequence
 
 NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
 """Signals that the command's group gets while the work goes on. They must not suspend or end the listener."""
+FROM_THE_TERMINAL = ("SIGINT", "SIGQUIT", "SIGHUP")
 LISTENER_EXIT_SECONDS = 5.0
 
 
@@ -20,6 +22,7 @@ class Terminal:
         except OSError:
             self._file = -1
         self._listener: subprocess.Popen[bytes] | None = None
+        self._is_given = False
 
     def listen_in(self, group: int) -> None:
         """Adds an idle `cat` process to `group`, to detect Ctrl-C even if the command catches it.
@@ -33,7 +36,7 @@ class Terminal:
                 self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
 
     def stop_listening(self) -> int:
-        """Ends the listener. Returns SIGINT or SIGQUIT if the group has received it since `listen_in`, otherwise 0."""
+        """Ends the listener. Returns the signal of FROM_THE_TERMINAL that the group has got since `listen_in`, or 0."""
         if self._listener is None:
             return 0
         # The end of its input lets `cat` act on a pending signal first. SIGKILL would overtake that signal.
@@ -43,14 +46,34 @@ class Terminal:
                 listener.communicate(timeout=LISTENER_EXIT_SECONDS)
             except subprocess.TimeoutExpired:
                 listener.kill()
-        return -listener.returncode if -listener.returncode in (signal.SIGINT, signal.SIGQUIT) else 0
+        number = -listener.returncode
+        return number if number in (getattr(signal, name) for name in FROM_THE_TERMINAL) else 0
+
+    def has_hung_up(self) -> bool:
+        """Whether the terminal was closed while the command had it, and SIGHUP is not ignored, as under nohup.
+
+        A command that reads from the terminal can exit at the end of its input before any process has got SIGHUP.
+        """
+        if not self._is_given or signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+            return False
+        terminal = select.poll()
+        terminal.register(self._file, 0)  # reports only errors
+        if any(event & select.POLLHUP for _, event in terminal.poll(0)):
+            return True
+        try:
+            os.tcgetpgrp(self._file)
+        except OSError:  # the leader of the session has ended
+            return True
+        return False
 
     def give(self, group: int) -> bool:
         """Makes `group` the foreground group. Returns False if this job is in the background or has no terminal."""
-        return self._move(os.getpgrp(), group)
+        self._is_given = self._move(os.getpgrp(), group)
+        return self._is_given
 
     def take_back(self, group: int) -> bool:
         """Returns False and does nothing if `group` no longer has the terminal, for example after `bg`."""
+        self._is_given = False
         return self._move(group, os.getpgrp())
 
     def _move(self, source: int, target: int) -> bool:

@@ -228,11 +228,13 @@ def _tune_garbage_collection() -> None:
 
 
 def _on_stop_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":
-    """Resolved by SIGTERM or SIGINT. A second signal exits at once."""
+    """Resolved by SIGTERM or SIGINT. A second signal exits at once, except SIGHUP: a closed terminal causes two."""
     stopped: asyncio.Future[None] = loop.create_future()
 
     def on_signal(name: str) -> None:
         if stopped.done():
+            if name == "SIGHUP":
+                return
             log.warning("second signal %s: exiting at once", name)
             _exit(1)
         log.info("%s: shutting down", name)

@@ -50,8 +50,14 @@ class Shell:
         self.wait(PROMPT)
         return before, int(code.split()[0])
 
+    def hang_up(self):
+        """Closes the terminal: the shell and its jobs get SIGHUP."""
+        if self._terminal >= 0:
+            os.close(self._terminal)
+            self._terminal = -1
+
     def close(self):
-        os.close(self._terminal)  # the shell and its jobs get SIGHUP
+        self.hang_up()
         for _ in range(100):
             if os.waitpid(self.pid, os.WNOHANG)[0]:
                 return

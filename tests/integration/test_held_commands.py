@@ -319,6 +319,7 @@ def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(
             worker.wait_logged("; still trying to", deadline_s=60)
             worker.send(signal.SIGTERM)
             worker.wait_logged("a second signal ends")
+        patient.send(signal.SIGHUP)  # it is never a second signal
         hurried.send(signal.SIGTERM)
         assert hurried.wait_exit(30) == 143
         node.start()

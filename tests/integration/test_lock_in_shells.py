@@ -129,6 +129,64 @@ def test_ctrl_c_is_noticed_after_another_signal_to_the_group_of_the_work(shell, 
     assert kv.jobs(f"after-{name}").show("a").state == "queued"
 
 
+WORK_IN_A_TERMINAL = {
+    "exits with 0 at SIGHUP": 'trap "exit 0" HUP; echo ask; read word; echo got; sleep 60 & wait',
+    "dies of SIGHUP": "echo ask; read word; echo got; sleep 60",
+    "exits with 0 at the end of its input": "echo ask; read word; echo got; read word; exit 0",
+}
+
+
+@pytest.mark.parametrize("work", WORK_IN_A_TERMINAL)
+@pytest.mark.parametrize("verb", ["job claim --queue", "queue claim"])
+def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, work):
+    """A script leads the session, as under `ssh -t`. Unlike an interactive bash, it passes no SIGHUP on."""
+    name = f"closed-{next(_numbers)}"
+    kv.jobs(name).submit("x", job_id="a", attempts=1)
+    kv.queue(name).put("x")
+    (tmp_path / "work").write_text(f"echo $PPID > {tmp_path}/pid; {WORK_IN_A_TERMINAL[work]}\n")
+    line = f"{' '.join(RAFTKV)} {verb} {name} -- sh {tmp_path}/work"
+    (tmp_path / "loop").write_text(f"echo $$ > {tmp_path}/loop.pid; for _ in 1 2; do {line}; done; sleep 60\n")
+    # The loop is a process of its own, which gets no SIGHUP from the kernel while the work has the terminal.
+    shell.type(f"exec sh -c 'sh {tmp_path}/loop; true'\n")
+    shell.wait(r"ask\r")
+    shell.type("word\n")
+    shell.wait(r"got\r")
+    shell.hang_up()
+    for file in ("pid", "loop.pid"):
+        pid = int((tmp_path / file).read_text())
+        wait_until(lambda pid=pid: state_of(pid) in ("", "Z"), f"the process of {file} to end")
+    assert kv.jobs(name).show("a").state == "queued"
+    assert [item.claimed for item in kv.queue(name).items()] == [False]
+
+
+@pytest.mark.parametrize("line", ["{} & disown", "trap '' HUP; exec {}"], ids=["in the background", "SIGHUP ignored"])
+def test_work_that_does_not_depend_on_its_terminal_outlives_it(shell, kv, tmp_path, line):
+    name = f"closed-{next(_numbers)}"
+    kv.jobs(name).submit("x", job_id="a")
+    (tmp_path / "work").write_text(f"echo runs; until [ -e {tmp_path}/done ]; do sleep 0.05; done\n")
+    shell.type(line.format(f"{' '.join(RAFTKV)} job claim --queue {name} -- sh {tmp_path}/work") + "\n")
+    shell.wait(r"runs\r")
+    shell.hang_up()
+    (tmp_path / "done").touch()
+    wait_until(lambda: kv.jobs(name).show("a").state == "succeeded", "the job to succeed")
+
+
+@pytest.mark.parametrize("shape", ["timeout 600 {}; true", "setsid {} & wait"])
+def test_ctrl_z_stops_what_a_command_has_started_in_other_groups(shell, shape, sleep):
+    """It would run on without the lock."""
+    shell.type(f"{LOCK} groups --ttl 60 -- sh -c '{shape.format(sleep)}'\n")
+    wait_until(lambda: is_running(sleep), "the command to run")
+    shell.type("\x1a")
+    shell.wait(r"Stopped[^$]*" + PROMPT)
+    wait_until(lambda: not is_running(sleep), "it to be stopped")
+    shell.type("fg\n")
+    wait_until(lambda: is_running(sleep), "it to be continued")
+    shell.type("\x1a")
+    shell.wait(r"Stopped[^$]*" + PROMPT)
+    shell.run("kill %1")
+    wait_until(lambda: not pids_of(sleep), "it to end")
+
+
 def test_a_stopped_command_goes_on_with_fg(shell, kv, sleep):
     shell.type(f"{LOCK} stopped --ttl 60 -- {sleep}; echo code=$?\n")
     wait_until(lambda: is_running(sleep), "the command to run")

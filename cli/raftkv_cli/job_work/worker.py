@@ -21,12 +21,13 @@ from raftkv.common.printable import printable
 from raftkv.errors import LeaseNotFound, PermissionDenied
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import text_of
 from raftkv_cli.connect import client_arguments, is_etcd
 from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import guards, hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import prctl
-from raftkv_cli.stop_signals import STOPPING
+from raftkv_cli.stop_signals import STOPPING, counts
 
 TTL_SECONDS: Final = 300.0
 GRACE_SECONDS: Final = 30.0
@@ -116,10 +117,14 @@ async def serve(
         members = await through_outages(kv, Deadline(None), "the members", kv.members)
         setup = setup._replace(guards=await guards.take(guards.guards_of(members, setup.machine, gpus), opened))
         machine = Machine(kv, queues, **options)
+        received: list[int] = []
 
         def stop(number: int) -> None:
-            if setup.stopping.is_set():
+            if not counts(number, received):
+                return
+            if received:
                 os._exit(exit_codes.SIGNALLED + number)  # the supervisors end the jobs
+            received.append(number)
             setup.say("stopping the jobs to give them back; a second signal ends this process at once")
             setup.stopping.set()
             machine.stop()
@@ -128,6 +133,8 @@ async def serve(
             if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
                 asyncio.get_running_loop().add_signal_handler(number, stop, number)
         await machine.run(lambda started: Attempt(setup, started).run(), idle_timeout=idle_timeout)
+        if not received:
+            setup.say("ending, because no job has run within --idle-timeout")
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:
@@ -183,7 +190,7 @@ def messages() -> Iterator[Callable[[str], None]]:
 
     class Warnings(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            say(record.getMessage())
+            say(text_of(record))
 
     writer, warnings = threading.Thread(target=write, daemon=True), Warnings(logging.WARNING)
     writer.start()
