@@ -144,6 +144,7 @@ class LmdbKeyspace:
             raise _store_error(error, path) from error
         if not read_only:
             if self._sums is None:
+                remove_sums(path)  # the store is new, so they are those of a lost one
                 self._sums = PageSums(path)
             self._sums.on_commit()
             self._trees = self._sums.trees

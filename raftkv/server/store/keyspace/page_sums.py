@@ -193,9 +193,10 @@ class PageSums:
         if self._load() and self._flips_back:
             metas = self._with_bits_flipped_back(metas)
         if not self._sums or self._is_unknown(metas):
-            if os.path.exists(self._path + SUMS_SUFFIX):
-                log.warning(_UNCHECKED, self._path)
+            had_sums = os.path.exists(self._path + SUMS_SUFFIX)
             self._begin(metas)
+            if had_sums:
+                log.warning(_UNCHECKED, self._path)
             return
         repaired = self._repaired_pages()
         self._map_all()

@@ -341,6 +341,17 @@ def test_a_store_that_cannot_be_checked_is_opened_with_one_warning(tmp_path, cap
     assert "cannot be checked" in warning.getMessage()
 
 
+def test_a_store_that_is_refused_or_made_again_is_not_called_unchecked(tmp_path, caplog):
+    path = made_store(tmp_path)
+    with open(path, "r+b") as file:
+        file.write(bytes(2 * 4096))
+    with pytest.raises(Corruption):
+        reopen(path)
+    os.truncate(path, 0)
+    reopen(path)
+    assert "cannot be checked" not in caplog.text
+
+
 def test_the_file_with_the_checksums_stays_small(tmp_path, monkeypatch):
     monkeypatch.setattr(page_sums, "REWRITTEN_FROM_BYTES", 8192)
     path = str(tmp_path / "store.lmdb")
