@@ -62,9 +62,8 @@ def run_while_held(
     time.
 
     `is_valid` says whether the lease is certainly still valid; a suspended command is not resumed until it is. The
-    numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C counts as a
-    stop signal even if only the command gets it from the terminal, and catches it. So does, for every command, a
-    terminal that is closed while the command has it.
+    numbers of the stop signals that this process gets are appended to `received`. With `is_work`, Ctrl-C and the SIGHUP
+    of a closed terminal count as stop signals even if only the command gets them, and catches them.
     """
     received = [] if received is None else received
     if not hasattr(os, "killpg"):
@@ -104,14 +103,18 @@ def run_while_held(
             try:
                 code = wait(child, mark, terminal, lambda: lost.is_set() or is_valid(), lost)
             finally:
-                has_hung_up = terminal.has_hung_up()
+                if has_hung_up := terminal.has_hung_up():
+                    terminal.wait_for_sighup()
                 had_terminal = terminal.take_back(group)
                 heard = terminal.stop_listening()
-            # While the command had the terminal, Ctrl-C went only to its process group and not to this process. So
-            # infer it from the command's exit code, or from the listener process.
+            # While the command had the terminal, its signals went only to that process group and not to this process.
+            # So infer them from the command's exit code, or from the listener process.
             is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
             is_interrupted = is_interrupted and signal.SIGINT not in received
-            missed = heard or (signal.SIGINT if is_interrupted else signal.SIGHUP if has_hung_up else 0)
+            is_killed_by_sighup = code in (-signal.SIGHUP, exit_codes.SIGNALLED + signal.SIGHUP)
+            is_hung_up = has_hung_up and (heard == signal.SIGHUP or is_killed_by_sighup)
+            to_pass_on = signal.SIGINT if is_interrupted else signal.SIGHUP if is_hung_up else 0
+            missed = heard or to_pass_on
             if missed and counts(missed, received):
                 received.append(missed)
                 target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
@@ -129,9 +132,9 @@ def run_while_held(
             ended.set()
             was_lost = lost.is_set()
             target.clear()
-        if is_interrupted or has_hung_up:
+        if to_pass_on:
             # Pass the terminal's signal on, or a script that waits for this process would continue.
-            os.killpg(os.getpgrp(), signal.SIGINT if is_interrupted else signal.SIGHUP)
+            os.killpg(os.getpgrp(), to_pass_on)
     # A signal that arrived after the command's exit also counts, unless the work had already succeeded. A service
     # manager may have signalled the command before this process.
     if received and (code or rules.leftovers == WAIT):
@@ -163,7 +166,7 @@ def wait(
 
     When the command is suspended, this process suspends itself too, so that the shell sees a stopped job. After `fg` or
     `bg`, it waits until `is_decided` says that the lease is known to be valid or lost, and resumes the command only if
-    it is valid. Descendants in other process groups, which Ctrl-Z does not reach, are suspended and resumed with it.
+    it is valid. All its descendants are suspended and resumed with it, also those that Ctrl-Z has not stopped.
     """
     while True:
         _, status = os.waitpid(child.pid, os.WUNTRACED)
@@ -175,7 +178,7 @@ def wait(
         others: list[int] = []
         if not (wants_terminal and terminal.give(child.pid)):
             terminal.take_back(child.pid)
-            others = process_tree.suspend_outside(child.pid, mark)
+            others = process_tree.suspend(child.pid, mark)
             stop_this_job()
             while not is_decided():
                 lost.wait(CHECK_SECONDS)

@@ -17,6 +17,7 @@ from typing import Iterator, Sequence
 
 MARK_VARIABLE = "RAFTKV_HELD_MARK"
 POLL_SECONDS = 0.02
+SUSPEND_SECONDS = 0.5
 DONE = b"."
 
 
@@ -111,30 +112,45 @@ def send(group: int, mark: str, number: int) -> bool:
     return is_any or bool(found)
 
 
-def suspend_outside(group: int, mark: str) -> list[int]:
-    """Suspends the processes with the mark that are not in the group. Returns the pids of those that were running."""
-    seen: set[int] = set()
+def suspend(group: int, mark: str) -> list[int]:
+    """Suspends the group and all processes with the mark. Returns the pids of those that were still running.
+
+    It uses SIGSTOP, because SIGTSTP can be caught, and has no effect on a daemon. Processes that have got Ctrl-Z first
+    have a moment to suspend themselves, since an editor restores the terminal before it does.
+    """
+    ends_at = time.monotonic() + SUSPEND_SECONDS
+    while any(its_group == group for _, its_group in unsuspended(mark)) and time.monotonic() < ends_at:
+        time.sleep(POLL_SECONDS)
     suspended: list[int] = []
-    while pids := [pid for pid in find(0, mark) if pid not in seen]:  # repeated, because one may have forked meanwhile
-        seen.update(pids)
-        count = len(suspended)
-        for pid in pids:
-            try:
-                if os.getpgid(pid) != group and status(pid)[0] != b"T":
-                    os.kill(pid, signal.SIGSTOP)  # SIGTSTP has no effect on a daemon
-                    suspended.append(pid)
-            except OSError:
-                pass  # it has ended, or belongs to another user
-        if len(suspended) == count:
-            break
+    # Repeated, because a process may have forked meanwhile.
+    while pids := [pid for pid, _ in unsuspended(mark) if pid not in suspended]:
+        suspended += pids
+        send_each(pids, signal.SIGSTOP)
+    send_each([-group], signal.SIGSTOP)
     return suspended
+
+
+def unsuspended(mark: str) -> Iterator[tuple[int, int]]:
+    """Yields the pid and the group of each process with the mark that is not suspended."""
+    for pid in find(0, mark):
+        try:
+            state, _parent, group = status(pid)[:3]
+        except OSError:
+            continue  # it has ended
+        if state not in b"Tt":
+            yield pid, int(group)
 
 
 def resume(pids: Sequence[int]) -> None:
     """Resumes processes, the youngest first, so that a parent does not find its child suspended."""
-    for pid in reversed(pids):
+    send_each(pids[::-1], signal.SIGCONT)
+
+
+def send_each(pids: Sequence[int], number: int) -> None:
+    """Sends a signal to each process. A negative pid stands for a group."""
+    for pid in pids:
         try:
-            os.kill(pid, signal.SIGCONT)
+            os.kill(pid, number)
         except (ProcessLookupError, PermissionError):
             pass
 

@@ -50,10 +50,7 @@ class Terminal:
         return number if number in (getattr(signal, name) for name in FROM_THE_TERMINAL) else 0
 
     def has_hung_up(self) -> bool:
-        """Whether the terminal was closed while the command had it, and SIGHUP is not ignored, as under nohup.
-
-        A command that reads from the terminal can exit at the end of its input before any process has got SIGHUP.
-        """
+        """Whether the terminal was closed while the command had it, and SIGHUP is not ignored, as under nohup."""
         if not self._is_given or signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
             return False
         terminal = select.poll()
@@ -65,6 +62,16 @@ class Terminal:
         except OSError:  # the leader of the session has ended
             return True
         return False
+
+    def wait_for_sighup(self) -> None:
+        """After a hang-up, gives the listener the time to get SIGHUP.
+
+        The signal comes when the leader of the session ends, which it may never do. A command that reads from the
+        terminal can exit earlier, at the end of its input.
+        """
+        if self._listener is not None:
+            with suppress(subprocess.TimeoutExpired):
+                self._listener.wait(LISTENER_EXIT_SECONDS)
 
     def give(self, group: int) -> bool:
         """Makes `group` the foreground group. Returns False if this job is in the background or has no terminal."""

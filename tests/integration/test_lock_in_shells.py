@@ -159,7 +159,11 @@ def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, 
     assert [item.claimed for item in kv.queue(name).items()] == [False]
 
 
-@pytest.mark.parametrize("line", ["{} & disown", "trap '' HUP; exec {}"], ids=["in the background", "SIGHUP ignored"])
+@pytest.mark.parametrize(
+    "line",
+    ["{} & disown", "trap '' HUP; exec {}", "exec sh -c 'trap : HUP; {}; true'"],
+    ids=["in the background", "SIGHUP ignored", "the leader of the session survives"],
+)
 def test_work_that_does_not_depend_on_its_terminal_outlives_it(shell, kv, tmp_path, line):
     name = f"closed-{next(_numbers)}"
     kv.jobs(name).submit("x", job_id="a")
@@ -171,8 +175,8 @@ def test_work_that_does_not_depend_on_its_terminal_outlives_it(shell, kv, tmp_pa
     wait_until(lambda: kv.jobs(name).show("a").state == "succeeded", "the job to succeed")
 
 
-@pytest.mark.parametrize("shape", ["timeout 600 {}; true", "setsid {} & wait"])
-def test_ctrl_z_stops_what_a_command_has_started_in_other_groups(shell, shape, sleep):
+@pytest.mark.parametrize("shape", ["timeout 600 {}; true", "setsid {} & wait", '(trap "" TSTP; exec {}); true'])
+def test_ctrl_z_stops_all_that_a_command_has_started(shell, shape, sleep):
     """It would run on without the lock."""
     shell.type(f"{LOCK} groups --ttl 60 -- sh -c '{shape.format(sleep)}'\n")
     wait_until(lambda: is_running(sleep), "the command to run")
