@@ -1,9 +1,11 @@
 """Runs a command while a lock, a leadership or the like is held, with the job control that a shell user expects.
 
 The command gets its own process group. This process forwards signals to it, hands it the terminal, and returns its exit
-code. Ctrl-Z stops this process too, so the lease is no longer renewed and expires after its TTL; `fg` resumes the
-command only if the lock is still held. If the lock is lost or this process is killed, the command and all its
-descendants are terminated (process_tree.py). leftovers.py handles processes that outlive the command.
+code. In a pipeline, the terminal goes to the side that has last used it.
+
+Ctrl-Z stops this process too, so the lease is no longer renewed and expires after its TTL; `fg` resumes the command
+only if the lock is still held. If the lock is lost or this process is killed, the command and all its descendants are
+terminated (process_tree.py). leftovers.py handles processes that outlive the command.
 """
 
 import errno
@@ -25,10 +27,11 @@ from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING, counts
-from raftkv_cli.terminal import Terminal
+from raftkv_cli.terminal import Terminal, is_piped
 from raftkv_cli.time_limit import TimeLimit
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
+WANTING_THE_TERMINAL = ("SIGTTIN", "SIGTTOU")
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 
@@ -72,20 +75,24 @@ def run_while_held(
         child = start(command, environment)
         code = child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
         return Outcome(code, received[0] if received else 0)
-    mark, target = os.urandom(8).hex(), Target(received)
+    mark, terminal = os.urandom(8).hex(), Terminal()
+    target = Target(received, terminal)
     # Install the handlers before starting the command. Otherwise a Ctrl-C in between could end only this process, and
     # the command would keep running.
-    with handled(FORWARDED, target.forward), watchdog(mark, rules.orphan_grace_seconds) as tell_group:
+    with (
+        handled(FORWARDED, target.forward),
+        handled(WANTING_THE_TERMINAL, target.on_terminal_wanted),
+        watchdog(mark, rules.orphan_grace_seconds) as tell_group,
+    ):
         child = start(command, {**environment, process_tree.MARK_VARIABLE: process_tree.with_mark(mark)})
         if isinstance(child, int):
             return Outcome(child)
         group = child.pid
         tell_group(group)
         target.set(group)
-        terminal = Terminal()
         if is_work:
             terminal.listen_in(group)
-        if os.isatty(0):
+        if os.isatty(0) and not is_piped():
             terminal.give(group)
         ended = threading.Event()
 
@@ -103,8 +110,7 @@ def run_while_held(
             try:
                 code = wait(child, mark, terminal, lambda: lost.is_set() or is_valid(), lost)
             finally:
-                if has_hung_up := terminal.has_hung_up():
-                    terminal.wait_for_sighup()
+                has_hung_up, has_just_hung_up = terminal.has_hung_up(), terminal.has_just_hung_up()
                 had_terminal = terminal.take_back(group)
                 heard = terminal.stop_listening()
             # While the command had the terminal, its signals went only to that process group and not to this process.
@@ -112,7 +118,7 @@ def run_while_held(
             is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
             is_interrupted = is_interrupted and signal.SIGINT not in received
             is_killed_by_sighup = code in (-signal.SIGHUP, exit_codes.SIGNALLED + signal.SIGHUP)
-            is_hung_up = has_hung_up and (heard == signal.SIGHUP or is_killed_by_sighup)
+            is_hung_up = has_just_hung_up or (has_hung_up and (heard == signal.SIGHUP or is_killed_by_sighup))
             to_pass_on = signal.SIGINT if is_interrupted else signal.SIGHUP if is_hung_up else 0
             missed = heard or to_pass_on
             if missed and counts(missed, received):
@@ -179,23 +185,25 @@ def wait(
         if not (wants_terminal and terminal.give(child.pid)):
             terminal.take_back(child.pid)
             others = process_tree.suspend(child.pid, mark)
-            stop_this_job()
+            # With the same signal, so that a `raftkv lock` around this one hands the terminal over.
+            stop_this_job(os.WSTOPSIG(status) if wants_terminal else signal.SIGTSTP)
             while not is_decided():
                 lost.wait(CHECK_SECONDS)
-            terminal.give(child.pid)
+            if wants_terminal or not is_piped():
+                terminal.give(child.pid)
         if not lost.is_set():
             process_tree.resume(others)
             send(child.pid, signal.SIGCONT)
 
 
-def stop_this_job() -> None:
+def stop_this_job(number: int) -> None:
     """Suspends this process and the rest of its shell job until `fg` or `bg`.
 
     This has no effect without a shell that does job control.
     """
-    before = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-    os.killpg(os.getpgrp(), signal.SIGTSTP)
-    signal.signal(signal.SIGTSTP, before)
+    before = signal.signal(number, signal.SIG_DFL)
+    os.killpg(os.getpgrp(), number)
+    signal.signal(number, before)
 
 
 class Target:
@@ -204,8 +212,9 @@ class Target:
     Signals that arrive before the group exists are sent as soon as it does.
     """
 
-    def __init__(self, received: list[int]) -> None:
+    def __init__(self, received: list[int], terminal: Terminal) -> None:
         self._group = 0
+        self._terminal = terminal
         self._early: list[int] = []
         self._received = received
         self.forwarded: list[Sent] = []
@@ -228,6 +237,16 @@ class Target:
             self._send(number, is_counted)
         else:
             self._early.append(number)
+
+    def on_terminal_wanted(self, _number: int, _frame: FrameType | None) -> None:
+        """Another process of this job, such as a pager, was suspended for using the terminal.
+
+        By default the signal would suspend this process, too, and the command would run on without renewals.
+        """
+        if self._terminal.take_back(self._group):
+            os.killpg(os.getpgrp(), signal.SIGCONT)
+        else:  # the job is in the background, so all of it waits for `fg`
+            self.forward(signal.SIGTSTP, None)
 
     def _send(self, number: int, is_counted: bool) -> None:
         if is_counted:

@@ -3,7 +3,10 @@
 import os
 import select
 import signal
+import stat
 import subprocess
+import threading
+import time
 from contextlib import contextmanager, suppress
 from typing import Iterator, Sequence
 
@@ -11,6 +14,12 @@ NOT_FOR_THE_LISTENER = ("SIGTTIN", "SIGTTOU", "SIGTSTP", "SIGUSR1", "SIGUSR2")
 """Signals that the command's group gets while the work goes on. They must not suspend or end the listener."""
 FROM_THE_TERMINAL = ("SIGINT", "SIGQUIT", "SIGHUP")
 LISTENER_EXIT_SECONDS = 5.0
+HANG_UP_SECONDS = 3.0
+"""Work that ends so soon after its terminal was closed counts as stopped, also without SIGHUP.
+
+The signal comes only when the leader of the session ends, which it may never do. But a command that reads from the
+terminal gets the end of its input at once.
+"""
 
 
 class Terminal:
@@ -22,14 +31,18 @@ class Terminal:
         except OSError:
             self._file = -1
         self._listener: subprocess.Popen[bytes] | None = None
-        self._is_given = False
+        self._is_given = self._is_listening = False
+        self._hung_up_at: float | None = None
 
     def listen_in(self, group: int) -> None:
         """Adds an idle `cat` process to `group`, to detect Ctrl-C even if the command catches it.
 
-        The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it.
+        The terminal signals only the foreground group. The signal kills `cat`, whose exit status then shows it. A
+        thread notes when the terminal is closed.
         """
         if self._file >= 0:
+            self._is_listening = True
+            threading.Thread(target=self._note_hang_up, daemon=True).start()
             # `cat` inherits the blocked signals. OSError: there is no cat, or the command has left its group.
             with blocked(NOT_FOR_THE_LISTENER), suppress(OSError):
                 nowhere = subprocess.DEVNULL
@@ -53,9 +66,7 @@ class Terminal:
         """Whether the terminal was closed while the command had it, and SIGHUP is not ignored, as under nohup."""
         if not self._is_given or signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
             return False
-        terminal = select.poll()
-        terminal.register(self._file, 0)  # reports only errors
-        if any(event & select.POLLHUP for _, event in terminal.poll(0)):
+        if self._is_closed(0):
             return True
         try:
             os.tcgetpgrp(self._file)
@@ -63,15 +74,20 @@ class Terminal:
             return True
         return False
 
-    def wait_for_sighup(self) -> None:
-        """After a hang-up, gives the listener the time to get SIGHUP.
+    def has_just_hung_up(self) -> bool:
+        """Whether `has_hung_up` has become true within HANG_UP_SECONDS. It is known only after `listen_in`."""
+        if not self._is_listening or not self.has_hung_up():
+            return False
+        return self._hung_up_at is None or time.monotonic() < self._hung_up_at + HANG_UP_SECONDS
 
-        The signal comes when the leader of the session ends, which it may never do. A command that reads from the
-        terminal can exit earlier, at the end of its input.
-        """
-        if self._listener is not None:
-            with suppress(subprocess.TimeoutExpired):
-                self._listener.wait(LISTENER_EXIT_SECONDS)
+    def _note_hang_up(self) -> None:
+        if self._is_closed(None):
+            self._hung_up_at = time.monotonic()
+
+    def _is_closed(self, timeout_ms: int | None) -> bool:
+        terminal = select.poll()
+        terminal.register(self._file, 0)  # reports only errors
+        return any(event & select.POLLHUP for _, event in terminal.poll(timeout_ms))
 
     def give(self, group: int) -> bool:
         """Makes `group` the foreground group. Returns False if this job is in the background or has no terminal."""
@@ -93,6 +109,15 @@ class Terminal:
                 return foreground in (source, target)
             except OSError:
                 return False
+
+
+def is_piped() -> bool:
+    """Whether another program reads this process's output. It may need the terminal itself, as a pager does."""
+    for descriptor in (1, 2):
+        with suppress(OSError):  # it is closed
+            if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+                return True
+    return False
 
 
 @contextmanager

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv_cli.terminal import HANG_UP_SECONDS
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
+from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
 from .shell import PROMPT, Shell, state_of
 
@@ -130,15 +131,18 @@ def test_ctrl_c_is_noticed_after_another_signal_to_the_group_of_the_work(shell, 
 
 
 WORK_IN_A_TERMINAL = {
-    "exits with 0 at SIGHUP": 'trap "exit 0" HUP; echo ask; read word; echo got; sleep 60 & wait',
-    "dies of SIGHUP": "echo ask; read word; echo got; sleep 60",
+    "exits with 0 at SIGHUP": 'sleep 60 & trap "exit 0" HUP; echo ask; read word; echo got; wait',
+    "dies of SIGHUP": "sleep 60 & echo ask; read word; echo got; wait",
     "exits with 0 at the end of its input": "echo ask; read word; echo got; read word; exit 0",
 }
 
 
-@pytest.mark.parametrize("work", WORK_IN_A_TERMINAL)
+@pytest.mark.parametrize(
+    ("work", "trap"),
+    [*((work, "") for work in WORK_IN_A_TERMINAL), ("exits with 0 at the end of its input", "trap : HUP;")],
+)
 @pytest.mark.parametrize("verb", ["job claim --queue", "queue claim"])
-def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, work):
+def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, work, trap):
     """A script leads the session, as under `ssh -t`. Unlike an interactive bash, it passes no SIGHUP on."""
     name = f"closed-{next(_numbers)}"
     kv.jobs(name).submit("x", job_id="a", attempts=1)
@@ -147,7 +151,7 @@ def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, 
     line = f"{' '.join(RAFTKV)} {verb} {name} -- sh {tmp_path}/work"
     (tmp_path / "loop").write_text(f"echo $$ > {tmp_path}/loop.pid; for _ in 1 2; do {line}; done; sleep 60\n")
     # The loop is a process of its own, which gets no SIGHUP from the kernel while the work has the terminal.
-    shell.type(f"exec sh -c 'sh {tmp_path}/loop; true'\n")
+    shell.type(f"exec sh -c '{trap} sh {tmp_path}/loop; true'\n")
     shell.wait(r"ask\r")
     shell.type("word\n")
     shell.wait(r"got\r")
@@ -171,6 +175,8 @@ def test_work_that_does_not_depend_on_its_terminal_outlives_it(shell, kv, tmp_pa
     shell.type(line.format(f"{' '.join(RAFTKV)} job claim --queue {name} -- sh {tmp_path}/work") + "\n")
     shell.wait(r"runs\r")
     shell.hang_up()
+    if "trap :" in line:
+        holds_for(lambda: kv.jobs(name).show("a").state == "running", "the job to run", seconds=HANG_UP_SECONDS + 2)
     (tmp_path / "done").touch()
     wait_until(lambda: kv.jobs(name).show("a").state == "succeeded", "the job to succeed")
 
@@ -240,6 +246,44 @@ def test_a_command_reads_from_the_terminal(shell):
     shell.wait(r"ask\r")
     shell.type("hello\n")
     shell.wait("got=hello")
+
+
+PAGER = "sh -c 'read first; echo pager $first; read word </dev/tty; echo paged=$word; cat'"
+
+
+@pytest.mark.parametrize("work", ["echo asks", "read word; echo asks"], ids=["alone", "after the command"])
+def test_a_pager_can_use_the_terminal_while_the_lock_stays_held(shell, kv, work, sleep):
+    shell.type(f"{LOCK} paged -- sh -c 'echo begins >&2; {work}; {sleep}' | {PAGER}\n")
+    shell.wait(r"begins\r")
+    if "read" in work:
+        shell.type("one\n")
+    shell.wait("pager asks")
+    shell.type("two\n")
+    shell.wait("paged=two")
+    wait_until(lambda: is_running(sleep), "the command to run")
+    shell.type("\x03")
+    assert "Stopped" not in shell.wait(PROMPT)
+    wait_until(lambda: not is_held(kv, "paged"), "the release", deadline_s=5)
+
+
+def test_a_pager_in_the_background_stops_the_command_with_its_job(shell, tmp_path, sleep):
+    pager = f"sh -c 'until [ -e {tmp_path}/go ]; do sleep 0.05; done; read word </dev/tty; echo paged=$word; cat'"
+    shell.type(f"{LOCK} paged-later --ttl 60 -- {sleep} | {pager} &\n")
+    wait_until(lambda: is_running(sleep), "the command to run")
+    (tmp_path / "go").touch()
+    wait_until(lambda: "Stopped" in shell.run("jobs")[0], "the job to stop")
+    assert not is_running(sleep)
+    shell.type("fg\n")
+    wait_until(lambda: is_running(sleep), "the command to be continued")
+    shell.type("word\n")
+    shell.wait("paged=word")
+
+
+def test_a_command_under_two_locks_in_a_pipeline_reads_from_the_terminal(shell):
+    shell.type(f"{LOCK} outer -- {LOCK} inner -- sh -c 'echo ask; read word; echo got=$word' | cat\n")
+    shell.wait(r"ask\r")
+    shell.type("hello\n")
+    assert "Stopped" not in shell.wait(r"got=hello[^$]*" + PROMPT)
 
 
 def test_a_command_has_the_files_that_the_shell_has_opened(shell, tmp_path):
