@@ -141,7 +141,7 @@ WORK_IN_A_TERMINAL = {
     ("work", "trap"),
     [*((work, "") for work in WORK_IN_A_TERMINAL), ("exits with 0 at the end of its input", "trap : HUP;")],
 )
-@pytest.mark.parametrize("verb", ["job claim --queue", "queue claim"])
+@pytest.mark.parametrize("verb", ["job claim --queue", pytest.param("queue claim", marks=pytest.mark.long)])
 def test_work_whose_terminal_is_closed_is_given_back(shell, kv, tmp_path, verb, work, trap):
     """A script leads the session, as under `ssh -t`. Unlike an interactive bash, it passes no SIGHUP on."""
     name = f"closed-{next(_numbers)}"
