@@ -5,6 +5,7 @@ import base64
 import http.client
 import json
 import subprocess
+from contextlib import closing
 
 import grpc
 import pytest
@@ -79,9 +80,8 @@ def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was
             grpc_put(rpc.PutRequest(key=b"grpc", value=value).SerializeToString())
             await kv.limits_set({"value_bytes_max": MIB, "request_bytes_max": 2 * MIB})
 
-    with grpc.insecure_channel(follower.client_endpoint) as channel:
+    with closing(gateway), grpc.insecure_channel(follower.client_endpoint) as channel:
         asyncio.run(scenario(channel.unary_unary("/etcdserverpb.KV/Put")))
-    gateway.close()
     away.start()
     cluster.wait_applied_equal(deadline_s=60)
     with raftkv.Client(away.client_endpoint, timeout=30) as kv:
