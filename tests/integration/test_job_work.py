@@ -198,6 +198,21 @@ def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("second", "code"), [(signal.SIGHUP, 0), (signal.SIGINT, 130)])
+def test_a_second_signal_ends_a_stopping_worker_unless_it_is_sighup(site, second, code):
+    line = "trap 'until [ -e go ]; do sleep 0.02; done; exit 0' TERM; echo $$ > pid; sleep 600 & wait"
+    job_id, worker = site.submit(line), site.worker(grace=60)
+    site.pid("pid")
+    worker.send(signal.SIGTERM)
+    worker.wait_logged("a second signal ends")
+    worker.send(second)
+    (site.folder / "go").touch()
+    assert worker.wait_exit(30) == code
+    assert site.jobs.show(job_id).state == ("queued" if code == 0 else "running")
+    assert "--idle-timeout" not in worker.log_text()
+
+
+@pytest.mark.long
 def test_a_record_of_another_cluster_ends_no_lease(site, kv):
     lease = kv.lease_grant(600).id
     os.close(Record(site.folder / "state", "0123abcd").create(Held(site.queue, "m1:1", [lease])))
@@ -223,6 +238,7 @@ def test_a_second_worker_is_refused_and_an_idle_one_ends(site):
     assert site.worker().wait_exit(30) == 1
     assert "another worker uses the state directory" in site.workers[1].log_text()
     assert site.worker("--idle-timeout", "0.5", name="m2").wait_exit(30) == 0
+    assert "ending, because no job has run within --idle-timeout" in site.workers[2].log_text()
 
 
 @pytest.mark.long

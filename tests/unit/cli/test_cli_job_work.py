@@ -1,5 +1,6 @@
 """The parts of `raftkv job work` that need no cluster: hardware, commands, variables, causes and its state."""
 
+import logging
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from raftkv_cli.job_work import hardware, launch, state, supervisor
 from raftkv_cli.job_work.attempt import deadlines_of
 from raftkv_cli.job_work.causes import cause_of, last_lines
 from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.job_work.worker import messages
 from raftkv_cli.settings import Settings
 
 FOUR = "for each in 0 1 2 3; do echo NVIDIA A100-SXM4-80GB; done"
@@ -227,3 +229,9 @@ def test_the_logs_of_a_job_stay_small():
             job = with_log(job, {"attempt": attempt, "machine": "m", "path": f"/{attempt}", **more})
     assert [log["attempt"] for log in job.logs] == list(range(100 - LOGS_MAX, 100))
     assert [log["attempt"] for log in job.logs if "last_lines" in log] == [98, 99]
+
+
+def test_warnings_of_the_client_do_not_recommend_a_lease_process(capfd):
+    with messages():
+        logging.getLogger("raftkv.client").warning("lease %x is lost. Use lease_process=True. Use a longer ttl", 31)
+    assert capfd.readouterr().err == "raftkv job: lease 1f is lost. Use a longer ttl\n"
