@@ -26,7 +26,7 @@ from raftkv_cli.leftovers import WAIT, Leftovers, Rules, Sent
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
-from raftkv_cli.stop_signals import STOPPING, counts
+from raftkv_cli.stop_signals import STOPPING, should_count
 from raftkv_cli.terminal import Terminal, is_piped
 from raftkv_cli.time_limit import TimeLimit
 
@@ -121,7 +121,7 @@ def run_while_held(
             is_hung_up = has_just_hung_up or (has_hung_up and (heard == signal.SIGHUP or is_killed_by_sighup))
             to_pass_on = signal.SIGINT if is_interrupted else signal.SIGHUP if is_hung_up else 0
             missed = heard or to_pass_on
-            if missed and counts(missed, received):
+            if missed and should_count(missed, received):
                 received.append(missed)
                 target.forwarded.append(Sent.now(missed))  # the terminal sent it; the real time is unknown
             stopped_by = received[-1] if received else 0
@@ -230,7 +230,7 @@ class Target:
         self._group = 0
 
     def forward(self, number: int, _frame: FrameType | None) -> None:
-        is_counted = number in STOPPING and counts(number, self._received)
+        is_counted = number in STOPPING and should_count(number, self._received)
         if is_counted:
             self._received.append(number)
         if self._group:

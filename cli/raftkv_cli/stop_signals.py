@@ -17,7 +17,7 @@ from raftkv_cli.signals import Terminated, handled
 STOPPING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
 
 
-def counts(number: int, received: Sequence[int]) -> bool:
+def should_count(number: int, received: Sequence[int]) -> bool:
     """Whether a stop signal counts after those that were received.
 
     SIGHUP is never a second signal: a closed terminal causes one from the shell and one from the kernel.
@@ -48,7 +48,7 @@ class StopSignals:
         self._handlers.enter_context(handled(ENDING_SIGNALS, self._handle))
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
-        if not counts(number, self.received):
+        if not should_count(number, self.received):
             return
         if not self.received:
             self.received.append(number)

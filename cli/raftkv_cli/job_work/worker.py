@@ -27,7 +27,7 @@ from raftkv_cli.exit_codes import Failed, UsageError
 from raftkv_cli.job_work import guards, hardware, launch, state
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import prctl
-from raftkv_cli.stop_signals import STOPPING, counts
+from raftkv_cli.stop_signals import STOPPING, should_count
 
 TTL_SECONDS: Final = 300.0
 GRACE_SECONDS: Final = 30.0
@@ -120,7 +120,7 @@ async def serve(
         received: list[int] = []
 
         def stop(number: int) -> None:
-            if not counts(number, received):
+            if not should_count(number, received):
                 return
             if received:
                 os._exit(exit_codes.SIGNALLED + number)  # the supervisors end the jobs
