@@ -63,7 +63,7 @@ REWRITTEN_FROM_BYTES: Final = 256 * 1024
 _NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
 _PAGES_MAX: Final = 2**32
 _NOT_IN_USE: Final = 0  # a checksum of 0 is kept as 1
-_NOT_A_TREE: Final = (IndexError, ValueError, TypeError, struct.error)  # what damaged pages raise when they are read
+_NOT_A_TREE: Final = (IndexError, OverflowError, ValueError, TypeError, struct.error)  # what damaged pages raise
 _UNCHECKED: Final = (
     "%s cannot be checked, and gets new checksums. The old ones are damaged, or are those of another file, or a "
     "version without checksums has used it. If the disk may have damaged it, too: " + REPLACE_MEMBER
@@ -100,6 +100,7 @@ class PageSums:
         try:
             self._page_bytes = self._find_page_bytes()
             self._open(can_redo)
+            self._check_sizes()
             os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)  # nothing gets into memory before it is compared
         except BaseException:
             self.close()
@@ -188,6 +189,12 @@ class PageSums:
                 return candidate
         return size
 
+    def _check_sizes(self) -> None:
+        """LMDB maps the file by these, also from a meta page that had no copy. Wrong ones can end the process."""
+        for meta in filter(None, map(read_meta, self._metas)):
+            if meta.page_bytes != self._page_bytes or meta.last_page >= _PAGES_MAX:
+                raise damage(self._path, "a meta page has an impossible size")
+
     def _open(self, can_redo: CanRedo | None) -> None:
         metas = self._read_metas()
         if self._load() and self._flips_back:
@@ -222,8 +229,8 @@ class PageSums:
         The root of an earlier commit would lead to outdated records.
         """
         old, new = self._newest(self._metas), self._newest(metas)
-        if new.flags != old.flags or new.last_page >= _PAGES_MAX:
-            raise damage(self._path, "its newest meta page has impossible values")
+        if new.flags != old.flags:
+            raise damage(self._path, "its newest meta page has impossible flags")
         with self._reading_trees():
             trees = self._find_trees(metas)
             is_outdated = is_free(new.main.root, new.free, self._page)

@@ -341,6 +341,18 @@ def test_a_store_that_cannot_be_checked_is_opened_with_one_warning(tmp_path, cap
     assert "cannot be checked" in warning.getMessage()
 
 
+@pytest.mark.parametrize("offset", [42, 141, 87], ids=["page size", "last page", "root of the free pages"])
+def test_an_impossible_number_in_a_meta_page_is_reported_also_without_checksums(tmp_path, offset):
+    """Before LMDB sees it: py-lmdb 1.4 ends the process at a wrong page size."""
+    path = made_store(tmp_path)
+    page_sums.remove_sums(path)
+    for start in (0, 4096):
+        flip(path, start + offset)
+    for _ in range(2):
+        with pytest.raises(Corruption):
+            page_sums.PageSums(path)
+
+
 def test_a_store_that_is_refused_or_made_again_is_not_called_unchecked(tmp_path, caplog):
     path = made_store(tmp_path)
     with open(path, "r+b") as file:
