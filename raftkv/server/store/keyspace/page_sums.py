@@ -190,7 +190,10 @@ class PageSums:
         return size
 
     def _check_sizes(self) -> None:
-        """LMDB maps the file by these, also from a meta page that had no copy. Wrong ones can end the process."""
+        """LMDB maps the file by the page size and the last page, also of a meta page that had no copy.
+
+        Wrong ones can end the process.
+        """
         for meta in filter(None, map(read_meta, self._metas)):
             if meta.page_bytes != self._page_bytes or meta.last_page >= _PAGES_MAX:
                 raise damage(self._path, "a meta page has an impossible size")
