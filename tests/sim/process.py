@@ -177,6 +177,7 @@ class Process:
         self.raft.on_peer_reset(node_id)
         self.service.on_peer_reset(node_id)
         self.raft.on_peer_unreachable(node_id)
+        self.service.on_peer_connected(node_id)  # the simulated network needs no time to connect again
         self.turn()
 
     def on_saved(self, ticket: int) -> None:

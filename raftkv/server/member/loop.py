@@ -212,11 +212,12 @@ class ReplicaLoop:
         return self.founding is None
 
     def on_peer_connected(self, node_id: NodeId) -> None:
-        """A link to that peer is open: the first election of a new cluster begins soon."""
+        """A link to that peer is open: the first election of a new cluster begins soon, and waiting reads go on."""
         self.before_first_election()
         self._loop.call_later(FIRST_ELECTION_CHECK_SECONDS, self.before_first_election)
         if not self._stopped:
             self._raft.on_peer_connected()
+            self._service.on_peer_connected(node_id)
 
     def on_peer_reset(self, node_id: NodeId) -> None:
         """A connection from that peer was reset: its process may have failed."""
@@ -232,6 +233,7 @@ class ReplicaLoop:
     def on_peer_started(self, node_id: NodeId) -> None:
         """That peer runs: it has connected to this member."""
         self._raft.on_peer_started(node_id)
+        self._service.on_peer_connected(node_id)
 
     def on_peer_unreachable(self, node_id: NodeId) -> None:
         """Messages to that peer were dropped."""

@@ -581,6 +581,16 @@ class Service:
         """The connection to that member was reset: its answers to forwarded groups are lost."""
         self._forwarding.on_peer_reset(peer)
 
+    def on_peer_connected(self, peer: NodeId) -> None:
+        """A connection to or from that member is open.
+
+        If it is the leader, the ReadIndex request or its answer may have been dropped while there was none. So the
+        round starts again at once, instead of after an election timeout.
+        """
+        if peer == self._raft.leader:
+            self._pending_reads.retry_round(self.now_ms, after_ms=0)
+            self.run_queue.schedule(READ_ROUNDS)
+
     # Called by Replica (ReplicaListener).
 
     @property

@@ -170,6 +170,25 @@ def test_a_follower_waits_for_an_election_timeout_and_a_leader_for_as_long_as_it
         assert len(bench.contexts) == asked
 
 
+def test_a_follower_asks_again_at_once_when_a_connection_to_the_leader_opens():
+    bench, sink = Bench(), ResponseRecorder()
+    bench.follow(2)
+    bench.service.on_peer_connected(2)
+    bench.service.submit_reads(get_group(sink, "k"))
+    bench.service.step(now_ms=1)
+    bench.service.on_peer_connected(3)
+    bench.service.step(now_ms=2)
+    assert len(bench.contexts) == 1
+    bench.service.on_peer_connected(2)
+    bench.service.step(now_ms=3)
+    lost, repeated = bench.contexts
+    bench.service.on_reads_failed([lost])
+    assert sink.ends == 0, "the core gives up the first request after an election timeout"
+    bench.store.applied_index = 3
+    bench.service.on_reads_ready([ReadReady(repeated, 3)])
+    assert (sink.answers, sink.errors) == ([[[0, 1, None]]], [])
+
+
 def test_a_lost_confirmation_is_asked_again_under_a_new_context() -> None:
     bench, sink = Bench(), ResponseRecorder()
     bench.follow(2)

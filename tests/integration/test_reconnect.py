@@ -1,0 +1,45 @@
+"""A connection between two members breaks and is opened again, without a change of leader."""
+
+from contextlib import closing
+
+import pytest
+
+import raftkv
+from raftkv.wire import builders, commands
+from raftkv_jepsen.machines.cluster import Place
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.proxy import LossyProxy
+
+from .harness.offices import move_leader
+
+pytestmark = pytest.mark.integration
+
+# Nothing that waits for an election timeout ends within ANSWER_MAX_S.
+PATIENT = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
+ANSWER_MAX_S = 20.0
+
+
+def test_a_read_at_a_follower_goes_on_when_its_link_to_the_leader_is_back(make_cluster):
+    """A member that has just started can also hear from the leader before its own link is open."""
+    with closing(PortReservations()) as ports:
+        real, port = f"127.0.0.1:{ports.take()}", ports.take()
+        peer_ports = (port, ports.take(), ports.take())
+        places = [Place(f"127.0.0.1:{ports.take()}", f"127.0.0.1:{peer_port}") for peer_port in peer_ports]
+        cluster = make_cluster(environment=PATIENT, places=places)
+        leader, follower = cluster["n1"], cluster["n2"]
+        leader.flags["listen_peer"] = real
+        with closing(LossyProxy(real, port)):
+            cluster.start()
+            with raftkv.Client(leader.client_endpoint) as kv:
+                move_leader(kv, leader.name)
+                kv.put("key", "value")
+            connection = follower.connect()
+            assert connection.get(b"key") == b"value"
+        with connection:
+            (read,) = connection.send(builders.get(b"key"), timeout_ms=60_000)
+            for _ in range(2):  # after two more turns of its loop, the follower has asked the leader
+                connection.get(b"key", serializable=True)
+            with closing(LossyProxy(real, port)):
+                answer = connection.answer(read, timeout_s=ANSWER_MAX_S)
+    assert answer[0] == commands.OK
+    assert answer[2][5] == b"value"
