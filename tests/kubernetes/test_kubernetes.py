@@ -78,7 +78,9 @@ def test_the_api_server_compacts_and_expires(kubernetes: ControlPlane) -> None:
         "involvedObject": {"kind": "Namespace", "name": "default", "namespace": "default"},
     }
     kubernetes.kubectl("create", "-f", "-", given=json.dumps(event))
-    assert kubernetes.kubectl("get", "events", "-o", "name").split() == ["event/short"]
+    # The API server can record events of its own, for example about the address of its service when it starts.
+    listed = kubernetes.kubectl("get", "events", "--field-selector=metadata.name=short", "-o", "name")
+    assert listed.split() == ["event/short"]
     old = f"/api/v1/namespaces?resourceVersion={revision}&resourceVersionMatch=Exact"
     wait_until(
         lambda: "too old" in kubernetes.ask("get", "--raw", old).stderr,
