@@ -295,17 +295,20 @@ def test_thousands_of_leases_end_together(cluster):
     ended = 0
 
     async def grant_all() -> None:
+        # Otherwise the first put waits behind all grants, which take longer than the TTL on a busy machine.
+        in_flight = asyncio.Semaphore(200)
         async with raftkv.connect(cluster.endpoints, timeout=30) as kv:
 
             async def one(number: int) -> None:
                 nonlocal ended
-                asked_s = time.monotonic()
-                granted = await kv.lease_grant(TTL_S)
-                try:
-                    await kv.put(f"many/{number}", "", lease=granted.id)
-                except LeaseNotFound:
-                    assert time.monotonic() >= asked_s + TTL_S, "ended before its time"
-                    ended += 1  # before its turn to write came: that is what all shall do
+                async with in_flight:
+                    asked_s = time.monotonic()
+                    granted = await kv.lease_grant(TTL_S)
+                    try:
+                        await kv.put(f"many/{number}", "", lease=granted.id)
+                    except LeaseNotFound:
+                        assert time.monotonic() >= asked_s + TTL_S, "ended before its time"
+                        ended += 1  # before its turn to write came: that is what all shall do
 
             await asyncio.gather(*(one(number) for number in range(3000)))
 

@@ -181,11 +181,16 @@ def test_who_is_kept_out_and_told_why(shared_town, make_cluster):
     late = shop.issue("late", "client", not_after=expired)
     foreign = shop.issue("foreign", "client", ca=trustme.CA())
 
-    def is_kept_out(tls, told):
+    def refusal(tls):
+        """The message, or None if a busy machine has let no handshake come to its end."""
         with town.client(tls=tls, timeout=4) as kv, pytest.raises(Unreachable) as refused:
             kv.put("kept out", "1")
-        assert told in refused.value.message
         assert not refused.value.may_have_happened
+        message = refused.value.message
+        return None if message.count("(timed out)") == len(town.cluster.nodes) else message
+
+    def is_kept_out(tls, told):
+        assert told in wait_until(lambda: refusal(tls), "a handshake to end", deadline_s=60)
 
     cases = (
         (raftkv.Tls(), "no TLS"),

@@ -11,7 +11,8 @@ class OverEtcd(EtcdCluster):
     """N members of etcd 3.5.1."""
 
     def __init__(self, size: int = 3) -> None:
-        super().__init__(EtcdOptions(size=size))
+        # On a busy machine, a hash of the default cost can take etcd longer than the client waits for an answer.
+        super().__init__(EtcdOptions(size=size, flags={"bcrypt-cost": "4"}))
 
     def leader(self, among: Sequence[EtcdNode] | None = None, *, deadline_s: float = 60.0) -> EtcdNode:
         return super().leader(among, deadline_s=deadline_s)
