@@ -7,7 +7,7 @@
 #
 # The environment or an .env file can set:
 #
-#   RAFTKV_IMAGE           the image that is built and run (raftkv:local)
+#   RAFTKV_IMAGE           the image that is built and run (raftkv:local); `docker compose pull` takes it from a registry
 #   RAFTKV_BASE_IMAGE      its base (python:3.11-slim-bookworm)
 #   RAFTKV_WHEELS          a folder below the project with finished wheels; then nothing is downloaded
 #   RAFTKV_COMPILE         1 compiles the server, which takes a few minutes; 0 does not (1)
@@ -21,12 +21,8 @@
 
 x-member: &member
   image: ${RAFTKV_IMAGE:-raftkv:local}
-  build:
-    context: .
-    args:
-      BASE_IMAGE: ${RAFTKV_BASE_IMAGE:-python:3.11-slim-bookworm}
-      WHEELS: ${RAFTKV_WHEELS:-}
-      COMPILE: ${RAFTKV_COMPILE:-1}
+  # Only n1 builds or pulls the image: parallel builds of one tag can collide.
+  pull_policy: never
   restart: unless-stopped
   # SIGTERM hands leadership over and syncs; that takes up to 5 s, SIGKILL comes after this.
   stop_grace_period: 15s
@@ -62,6 +58,13 @@ x-settings: &settings
 services:
   n1:
     <<: *member
+    pull_policy: if_not_present
+    build:
+      context: .
+      args:
+        BASE_IMAGE: ${RAFTKV_BASE_IMAGE:-python:3.11-slim-bookworm}
+        WHEELS: ${RAFTKV_WHEELS:-}
+        COMPILE: ${RAFTKV_COMPILE:-1}
     hostname: n1
     environment: {<<: *settings, RAFTKV_NAME: n1, RAFTKV_ADVERTISE: "n1:2379", RAFTKV_ADVERTISE_PEER: "n1:2380"}
     # Loopback of the host only, unless asked otherwise: any program that reaches a client port may read and write everything.

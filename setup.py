@@ -64,7 +64,7 @@ def extensions() -> list[Any]:
     shutil.rmtree("build", ignore_errors=True)
     patterns = [f"raftkv/{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
     paths = [path for pattern in patterns for path in glob(pattern) or [pattern]]
-    # Without the settings in pyproject.toml: those are for `make check`, where all that is imported is installed.
+    # Without the settings in pyproject.toml: those are for `make lint`, where all that is imported is installed.
     options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
     level = os.environ.get("RAFTKV_COMPILE_LEVEL", "3")  # of the C compiler
     return mypycify([*options, *paths], opt_level=level, debug_level="0", multi_file=True, group_name="raftkv")

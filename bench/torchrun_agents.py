@@ -15,12 +15,15 @@ import gc
 import multiprocessing
 import os
 import resource
+import sys
 import time
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any
 
 import uvloop
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "jepsen-like"))
 
 import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.agent import Agent

@@ -1,7 +1,7 @@
 """What every kind of test shares: where the project is, what tests draw, and a command line that the caller's own
 settings do not change.
 
-`make test` draws the same every time. `pytest --seed=N` draws something else, and the same again with the same N:
+`make test-all` draws the same every time. `pytest --seed=N` draws something else, and the same again with the same N:
 `make soak` lives on that.
 """
 
@@ -12,6 +12,7 @@ import os
 import random
 import signal
 import socket
+import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Callable, Iterator
@@ -21,6 +22,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.replay import PROJECT, replay
+
+pytest_plugins = ["tests.suites"]
+
+# Hundreds of processes import raftkv. Without cached bytecode, each of them would compile it again, for seconds.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # Of a test of real processes: its setup, the test itself, or its end. This only ends what hangs: with 30 other programs
 # on two cores, tests that take 20 s alone take 100.

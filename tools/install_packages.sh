@@ -2,12 +2,11 @@
 # Installs the system packages that a group of tests needs, if they are missing: tools/install_packages.sh GROUP...
 #
 # That takes root on Debian or Ubuntu. Otherwise it prints the command for it, and the tests that need the packages skip.
-# Only the group `venv` is required, and so fails. PYTHON names the interpreter.
+# Only with `--only PACKAGE...` is that an error.
 set -eu
 cd "$(dirname "$0")/.."
 
 LOCK_SECONDS_MAX=600
-PYTHON="${PYTHON:-python3}"
 
 has() {
     for program; do command -v "$program" >/dev/null || return 1; done
@@ -61,8 +60,6 @@ fi
 
 for group; do
     case "$group" in
-        venv)  # Debian and Ubuntu split it off Python
-            "$PYTHON" -c 'import venv, ensurepip' 2>/dev/null || install "virtual environments" python3 python3-venv ;;
         network)  # namespaces, bad links, bad disks and bad clocks
             { has ip nft strace iptables && exists /usr/lib/*/faketime/libfaketime.so.1; } ||
                 install "the tests with faults" iproute2 nftables strace iptables libfaketime || true ;;
@@ -78,7 +75,7 @@ for group; do
         systemd)
             has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
         *)
-            echo "usage: $0 venv|network|browser|promtool|postgresql|zookeeper|systemd ..., or $0 --only PACKAGE..." >&2
+            echo "usage: $0 network|browser|promtool|postgresql|zookeeper|systemd ..., or $0 --only PACKAGE..." >&2
             exit 2 ;;
     esac
 done

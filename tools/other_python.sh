@@ -2,7 +2,7 @@
 # Makes the virtual environment .venv/NAME for another version of Python: tools/other_python.sh python3.14
 #
 # An interpreter that is not installed is taken from conda-forge. If that fails, too, there is no such folder afterwards.
-# The environment has only what the client's tests need, because the newest versions lack wheels of some packages.
+# The environment has only the extra `test`, because the newest versions lack wheels of some packages.
 set -u
 cd "$(dirname "$0")/.."
 name=$(basename "$1")
@@ -16,6 +16,5 @@ if ! "$python" -V >/dev/null 2>&1; then
     timeout 120 micromamba create --yes --quiet --prefix "$folder-conda" --channel conda-forge "python=${name#python}" >/dev/null 2>&1
 fi
 "$python" -m venv "$folder" 2>/dev/null &&
-    "$folder/bin/pip" install -qq --disable-pip-version-check --constraint constraints.txt \
-        -e '.[server,etcd]' pytest pytest-asyncio pytest-xdist hypothesis trustme ||
+    "$folder/bin/pip" install -qq --disable-pip-version-check --no-compile --constraint constraints.txt -e '.[test]' ||
     rm -rf "$folder"

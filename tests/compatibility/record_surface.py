@@ -325,7 +325,7 @@ class Library:
             self.paths[path] = f"class {key}"
             if not MADE_BY_CALLS.fullmatch(value.__name__):
                 with contextlib.suppress(ValueError):  # it has the constructor of a builtin
-                    self.types[key]["new"] = self.signature(value).partition(" -> ")[0]
+                    self.types[key]["new"] = self.constructor(value)
         elif type(value).__module__.startswith("_pytest."):  # a fixture: its arguments are not the user's business
             self.paths[path] = self.signature(inspect.unwrap(value)).rpartition(" -> ")[2]
         elif callable(value):
@@ -384,6 +384,17 @@ class Library:
         returns = self.text(hint, scope_of(plain.__module__) if is_ours(plain) else None, bound)
         returns = f"Awaitable[{returns}]" if inspect.iscoroutinefunction(plain) else returns
         return f"{inspect.Signature(parameters)} -> {returns}"
+
+    def constructor(self, cls):
+        """The parameters of the nearest `__new__` or `__init__`.
+
+        For a class that inherits both, the choice of inspect.signature depends on the patch release of Python.
+        """
+        methods = (vars(base).get(name) for base in cls.__mro__ for name in ("__new__", "__init__"))
+        nearest = next(filter(None, methods))
+        if inspect.isfunction(nearest) and not hasattr(cls, "__signature__"):
+            return self.signature(nearest, drop_first=True).partition(" -> ")[0]
+        return self.signature(cls).partition(" -> ")[0]
 
     def describe(self):
         """The members of all types, and of those that come up on the way."""

@@ -64,6 +64,7 @@ def test_a_repeated_write_gets_its_first_answer(opened: Opened) -> None:
         assert found == expected[f"{name} answers"]
 
 
+@pytest.mark.quick
 def test_all_answers_are_those_of_the_release(opened: Opened, root: raftkv.Client) -> None:
     found = answers(root, opened.expected)
     assert found == {name: opened.expected[name] for name in found}
@@ -73,6 +74,7 @@ def test_users_have_their_passwords_and_permissions(opened: Opened) -> None:
     assert questions.logins(opened.cluster.endpoints) == opened.expected["logins"]
 
 
+@pytest.mark.quick
 def test_every_member_opens_its_own_data(opened: Opened) -> None:
     """One member replays its whole log, one reads its store, one has a received snapshot. All reach one state, without
     a new snapshot from another member.

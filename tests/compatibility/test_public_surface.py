@@ -25,6 +25,8 @@ import pytest
 
 from .record_surface import Library, all_members
 
+pytestmark = pytest.mark.compiled
+
 HERE = Path(__file__).parent
 RECORDINGS = sorted(HERE.glob("surface-*.json"))
 
@@ -49,6 +51,11 @@ CORRECTED = {
 }
 """Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work
 beside them.
+"""
+
+NOT_A_CONSTRUCTOR = "(*args, **options)"
+"""surface-0.4.json has this for AsyncFollow. It is the signature of a `__new__` that only keeps the arguments for
+pickling, so it says nothing about the calls that worked.
 """
 
 
@@ -170,7 +177,7 @@ class LibraryComparison:
 
     def _class(self, where, old, new):
         self._follow(where, old, new)
-        if "new" in self._old["types"][old]:
+        if self._old["types"][old].get("new", NOT_A_CONSTRUCTOR) != NOT_A_CONSTRUCTOR:
             self._call(where, parsed(self._old["types"][old]["new"]), parsed(self._new["types"][new].get("new", "()")))
 
     def _follow(self, where, old, new):

@@ -1,7 +1,7 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
 The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member
-of etcd 3.5.1, and those in which leaders die against three. `make test` runs those that are QUICK.
+of etcd 3.5.1, and those in which leaders die against three. `make test-all` runs those that are QUICK.
 """
 
 from types import FunctionType, ModuleType
@@ -58,7 +58,7 @@ def again(test: Any, module: ModuleType) -> Any:
     copy = FunctionType(test.__code__, test.__globals__, test.__name__, test.__defaults__, test.__closure__)
     copy.__dict__.update(test.__dict__)
     copy.__annotations__, copy.__module__, copy.__doc__ = test.__annotations__, __name__, test.__doc__
-    marks = [mark for mark in getattr(test, "pytestmark", []) if mark.name != "long"]
+    marks = [mark for mark in getattr(test, "pytestmark", []) if mark.name not in ("long", "quick", "timed", "crowd")]
     copy.pytestmark = marks if test.__name__ in QUICK else [*marks, pytest.mark.long]
     return copy
 

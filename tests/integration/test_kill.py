@@ -46,6 +46,7 @@ def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.quick
 def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     """Without sessions and retries: acknowledged is there, refused is not, unknown is there once or never."""
     with RawWorkload([node.client_endpoint for node in cluster.nodes]) as workload:
@@ -60,6 +61,7 @@ def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     check_everywhere(cluster, ledger)
 
 
+@pytest.mark.quick
 def test_all_members_killed_at_once_come_back_with_everything(cluster):
     """Twice, under load. The page cache survives SIGKILL, so power losses are left to the simulator."""
     with LibraryWorkload(cluster.endpoints) as workload:

@@ -256,6 +256,7 @@ def steady(make_cluster):
     return cluster
 
 
+@pytest.mark.timed
 async def test_load_does_not_starve_keep_alives(steady):
     """Two clients keep the write path full; a third one keeps a lease, and so does one of the two."""
     cluster, term = steady, leading_term(steady)

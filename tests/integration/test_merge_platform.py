@@ -9,7 +9,7 @@ import pytest
 
 from .harness.merge_platform import EXAMPLE, MergePlatform, choose
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.merges]
 
 HANGS, FAILS, ENDS_LATE = 9, 11, 34
 """Models whose first merge goes wrong in this way."""

@@ -21,7 +21,7 @@ from .conftest import clusters_key
 from .harness.machine_waits import MachineWaits
 from .harness.steady_clients import SteadyClients
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
 PAUSE_MAX_S = 0.2
 BETWEEN_STOPS_S = 0.2  # less than an election timeout, so that the leader still counts the first member as active

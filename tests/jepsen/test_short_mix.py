@@ -9,7 +9,7 @@ from raftkv_jepsen.runner import Result, run
 from raftkv_jepsen.selftest import CASES, failure_message
 from raftkv_jepsen.workloads.catalogue import WORKLOADS
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
 STALE = next(case for case in CASES if case.bug == "stale-reads")
 TRIES = 3

@@ -354,6 +354,7 @@ async def test_every_change_is_one_of_the_table(seed, monkeypatch):
     check_end(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 50))])
 def test_threads_change_jobs_by_the_same_table(seed, monkeypatch):
     story = Story(seed, monkeypatch, 4 * 1024 * 1024, threads=True)

@@ -13,6 +13,8 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import DELETE_RANGE, LEASE_GRANT, PREV_KV, PUT, encode_batch
 
+pytestmark = pytest.mark.compiled
+
 LIMITS = Limits(session_window=16, value_bytes_max=1000)
 KEYS = [b"a", b"b", b"a/1", b"a/2", b"\0", b"k" * 481]
 SESSIONS = [None, b"first-session-id", b"other-session-id"]

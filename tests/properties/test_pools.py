@@ -8,6 +8,7 @@ are not. A second member is restarted, from its store or from a snapshot, after 
 import json
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -35,6 +36,8 @@ from raftkv.wire.pools import (
 from raftkv.wire.versions import FIRST_FORMAT
 from tests.properties.pool_rules import Rules
 from tests.unit.server.store.stores import LIMITS, delete, put, ranged
+
+pytestmark = pytest.mark.slow
 
 POOL_NAMES, RESOURCES, TENANTS = ("a", "b", "m"), ("x", "y"), ("", "ann")
 MACHINES = ("m1", "m2", "m3")

@@ -35,6 +35,7 @@ groups = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(groups | items, max_size=3), max_size=4))
 @example([[[None, None, None, None, None, [[0]]]]])
 @example([[[[], None, None, None, None, [[0, 0]]]]])

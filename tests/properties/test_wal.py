@@ -207,6 +207,7 @@ def take_step(checked: CheckedWal, kind: str, first: int, second: int) -> None:
         disk.capacity_bytes = used + first * 700 if first < 6 else 2**40
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(steps=st.lists(STEPS, max_size=40))
 def test_random_operations_with_crashes(steps: list[tuple[str, int, int]]) -> None:

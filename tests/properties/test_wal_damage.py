@@ -83,6 +83,7 @@ def test_a_flipped_bit_anywhere() -> None:
             assert disk.contents(path)[: ends[-1]] == data[: ends[-1]], "repaired on the disk, too"
 
 
+@pytest.mark.slow
 def test_bits_of_an_old_segment_and_of_the_last() -> None:
     """Lengths, kinds, checksums and contents, of first frames with their marks and of those behind them."""
     checked = finished_example()
@@ -100,6 +101,7 @@ def test_bits_of_an_old_segment_and_of_the_last() -> None:
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [0x00, 0xFF])
 def test_every_byte_of_the_last_segment_overwritten(value: int) -> None:
     checked = finished_example()
@@ -136,6 +138,7 @@ def test_a_frame_of_another_segment_or_place_is_refused() -> None:
         assert opened(disk) is None, "the second frame in the place of the first"
 
 
+@pytest.mark.slow
 def test_every_file_cut_at_every_byte_is_refused() -> None:
     checked = finished_example()
     make = copy_of(checked)
@@ -146,6 +149,7 @@ def test_every_file_cut_at_every_byte_is_refused() -> None:
             assert opened(disk) is None, f"{path} cut to {size_bytes} bytes: it was longer, and that was durable"
 
 
+@pytest.mark.slow
 def test_the_last_segment_zeroed_from_every_byte_on_is_a_prefix() -> None:
     """As if nothing behind had ever been written. Frames that are gone without a trace cannot be told from none."""
     checked = CheckedWal()
@@ -165,6 +169,7 @@ def test_the_last_segment_zeroed_from_every_byte_on_is_a_prefix() -> None:
         assert opened(disk) in (models[whole_frames], None), f"byte {position}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hole_bytes", [8, 64, 512])
 def test_a_hole_of_zeros_anywhere_loses_nothing_silently(hole_bytes: int) -> None:
     checked = finished_example()

@@ -11,6 +11,8 @@ import pytest
 
 from .torchft_job import Job
 
+pytestmark = pytest.mark.crowd
+
 PHASE_S_MAX = 1_500  # of a test, see tests/conftest.py
 KILLS = 20
 FROZEN_S = 10

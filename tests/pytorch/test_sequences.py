@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 def faults(*short, names=("", "killed", "cut off")):
-    """What happens to the leader of the cluster. `make test` runs the `short` ones."""
+    """What happens to the leader of the cluster. `make test-all` runs the `short` ones."""
     values = [
         pytest.param(name, id=name or "healthy", marks=() if name in short else pytest.mark.long) for name in names
     ]

@@ -20,6 +20,7 @@ from .takes import LARGE_BYTES
 from .world import World
 
 
+@pytest.mark.quick
 def test_ten_seeds():
     for seed in range(10):
         run(seed)
@@ -81,6 +82,8 @@ def test_five_seeds_with_repairs():
     assert sum(world.nemesis.backups for world in worlds) > 5
 
 
+@pytest.mark.quick
+@pytest.mark.compiled
 def test_three_seeds_with_everything():
     for seed in range(3):
         run(seed, leases=True, data=True, pools=True, users=True)

@@ -5,6 +5,8 @@ method.
 import ast
 from pathlib import Path
 
+import pytest
+
 PACKAGES = ("raftkv", "cli", "jepsen-like", "examples")
 
 
@@ -26,6 +28,7 @@ def shadowed(scope: ast.ClassDef) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_no_annotation_means_a_method(project: Path) -> None:
     found = [
         f"{path.relative_to(project)}:{place}"

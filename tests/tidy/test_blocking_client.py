@@ -4,6 +4,10 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 
 def test_what_is_generated_is_current(project):
     command = [sys.executable, "tools/generate_blocking.py", "--check"]

@@ -3,6 +3,8 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PAUSES = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.Yield, ast.YieldFrom)
 
@@ -14,6 +16,7 @@ def compiled_files():
     return [path for pattern in patterns for path in ROOT.glob(pattern)]
 
 
+@pytest.mark.slow
 def test_none_pauses_while_it_handles_an_error():
     files = compiled_files()
     pauses = [

@@ -1,9 +1,12 @@
 """The committed etcd messages are those of the .proto files, and get along with other users of protobuf."""
 
+import pytest
 from google.protobuf import descriptor_pool
 
 from raftkv.wire.etcd import election_pb2, kv_pb2, lock_pb2, rpc_pb2
 from tools import generate_etcd_stubs as generate
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_committed_modules_are_current() -> None:

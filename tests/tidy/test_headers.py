@@ -2,9 +2,12 @@
 
 import ast
 
+import pytest
+
 FOLDERS = ("raftkv", "cli", "jepsen-like", "examples", "bench", "deploy", "tools")
 
 
+@pytest.mark.slow
 def test_every_file_says_what_it_is_for(project):
     trees = {path: ast.parse(path.read_text()) for folder in FOLDERS for path in (project / folder).rglob("*.py")}
     assert len(trees) > 100

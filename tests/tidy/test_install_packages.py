@@ -38,7 +38,7 @@ def test_it_waits_for_another_apt_get(install):
     assert (done.returncode, done.stderr, calls) == (0, "", [*["-qq update"] * 4, "-qq install -y chromium"])
 
 
-@pytest.mark.parametrize(("group", "code"), [("browser", 0), ("venv", 1)])
+@pytest.mark.parametrize(("group", "code"), [("browser", 0), ("--only", 1)])
 def test_other_errors_are_shown_at_once_and_only_a_required_package_fails(install, group, code):
     done, calls = install(group, 9, "no network")
     assert (done.returncode, calls) == (code, ["-qq update"])

@@ -7,6 +7,8 @@ import time
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 MAKEFILE = """
 .DEFAULT:
 	@echo $@ $(MINUTES) >> ran
@@ -71,7 +73,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
 
 
 def test_every_part_of_test_long_is_run(checkout, project):
-    recipe = (project / "Makefile").read_text().partition("\ntest-long:")[2].splitlines()[1]
+    recipe = (project / "tools" / "long.mk").read_text().partition("\ntest-long:")[2].splitlines()[1]
     make, *parts = recipe.split()
     assert make == "@$(MAKE)" and parts and set(parts) < set(checkout.check()[1])
 

@@ -27,7 +27,7 @@ def raftkv_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]
     """The environment of a raftkv process: none of the caller's RAFTKV_* settings, and this checkout's code."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
     build = Path(raftkv.__file__).resolve().parents[1]  # the checkout itself, or where it was compiled to
-    paths = os.pathsep.join(map(str, dict.fromkeys((build, REPOSITORY, REPOSITORY / "cli"))))
+    paths = os.pathsep.join(map(str, dict.fromkeys((build, REPOSITORY, REPOSITORY / "cli", HARNESS_PATH))))
     return {**inherited, "PYTHONPATH": paths, "PYTHONUNBUFFERED": "1", **(extra or {})}
 
 

@@ -50,6 +50,7 @@ def final(durations_us: list[int], errors: dict[str, int], seconds: float) -> di
     return json.loads(json.dumps({"latencies_us": latencies_us, "errors": errors, "seconds": seconds}))
 
 
+@pytest.mark.slow
 def test_latencies_are_exact_to_one_part_in_64_and_take_little_room():
     assert all(us <= rounded_up(us) <= us + us // 64 for us in range(200_000))
     assert len({rounded_up(us) for us in range(200_000)}) < 1_000

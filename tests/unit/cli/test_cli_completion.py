@@ -34,6 +34,7 @@ def test_every_verb_is_offered(cli):
     assert {"put", "get", "completion"} <= {*words}
 
 
+@pytest.mark.slow
 def test_bash_uses_the_script(project, tmp_path):
     script = tmp_path / "raftkv"
     script.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m raftkv "$@"\n')

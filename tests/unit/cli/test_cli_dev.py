@@ -39,6 +39,7 @@ def when_ready(after):
     return send
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_members_are_announced_and_end_with_the_signal(cli, when_ready, tmp_path, number):
     when_ready(number)
@@ -65,6 +66,7 @@ def test_a_temporary_directory_is_deleted(cli, when_ready, monkeypatch, tmp_path
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_killed_member_is_reported_and_the_others_continue(cli, after, when_ready):
     def end(_):
         os.kill(pids["n1"], 0)  # the others are there
@@ -78,6 +80,7 @@ def test_a_killed_member_is_reported_and_the_others_continue(cli, after, when_re
     assert "  stand-in listens\n" in stderr
 
 
+@pytest.mark.slow
 def test_a_member_that_has_ended_is_started_again_on_request(cli, after, when_ready):
     lines = []
     when_ready(signal.SIGKILL, "n2")
@@ -113,6 +116,7 @@ def test_it_ends_when_no_member_is_running_and_keeps_the_data(cli, when_ready, m
     assert "kill -USR1" not in stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_temporary", [True, False])
 def test_a_terminal_shows_the_endpoints_and_whether_the_data_stays(
     cli, when_ready, monkeypatch, tmp_path, is_temporary

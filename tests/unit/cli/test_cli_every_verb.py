@@ -85,6 +85,7 @@ def test_bytes_that_are_no_text(project, name):
 ACTIONS = [(verb, action) for verb in VERBS for action in LOADED[verb].actions]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("verb", "action"), ACTIONS, ids=map(" ".join, ACTIONS))
 def test_an_action_has_its_own_help(cli, verb, action):
     """Only with its own arguments and options, each of which the page of the verb has, too."""

@@ -104,6 +104,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path):
         assert not layout.directory.exists()
 
 
+@pytest.mark.slow
 def test_members_start_crash_and_stop(tmp_path):
     layout = Layout(tmp_path / "d", "dev", free_ports(3))
     with StandIns(layout) as cluster:

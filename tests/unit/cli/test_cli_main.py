@@ -234,6 +234,7 @@ def test_a_closed_pipe_is_no_error(project):
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "code"), [("--help", 0), ("get", 2)])
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 def test_closed_outputs_change_nothing(project, words, code, closed):

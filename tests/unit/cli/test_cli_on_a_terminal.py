@@ -38,6 +38,7 @@ def on_terminal(project: Path, *words: str, **variables: str) -> tuple[int, list
     return process.wait(60), text.decode().splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words", [["get", "--help"], ["lock", "--help"], ["job", "submit", "--help"], ["serve", "--help"], ["--help"]]
 )
@@ -60,12 +61,14 @@ def test_raftkv_alone_shows_the_overview(project):
     assert (code, lines[0]) == (2, "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_does_not_answer_is_named_while_it_is_tried(project, closed_address):
     code, lines = on_terminal(project, "--endpoints", closed_address, "--timeout", "3", "get", "key")
     assert (code, len(lines)) == (4, 2)
     assert lines[0] == f"raftkv: {closed_address}: no answer yet, trying for 3 s (--timeout)"
 
 
+@pytest.mark.slow
 def test_colours_are_for_terminals(project, capfd):
     words = ("version", "-o", "table")
     assert on_terminal(project, *words)[1][0] == "\x1b[1mRAFTKV\x1b[0m  \x1b[1mPYTHON\x1b[0m"

@@ -18,6 +18,7 @@ class Closes(socketserver.BaseRequestHandler):
         self.request.recv(65536)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behaviour", [Waits, Closes])
 def test_both_reactions_of_etcd_to_a_greeting_lead_to_the_advice(cli: RunCli, behaviour):
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), behaviour) as server:

@@ -78,6 +78,7 @@ def test_a_silent_server_times_out():
     assert (reply.status, reply.text) == (0, "no answer within 0.05 s")
 
 
+@pytest.mark.slow
 def test_endpoints_are_probed_at_the_same_time(cli):
     """Ten silent endpoints with a timeout of half a second each: one after another they would take five seconds."""
     hanging = [socket.create_server(("127.0.0.1", 0)) for _ in range(10)]

@@ -97,6 +97,7 @@ async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connect
     assert [command[3] for command in cluster.store.applied] == [b"v", b"y"]
 
 
+@pytest.mark.slow
 async def test_more_writes_than_the_window_wait_for_room(connected, first):
     kv = await connected(timeout=20.0)
     first.mode = "slow"
@@ -162,6 +163,7 @@ async def test_an_expired_connection_closes_after_its_last_answer(connected, fir
     await eventually(lambda: len(first.connections) == 1)
 
 
+@pytest.mark.slow
 async def test_a_half_open_connection_is_detected_before_it_is_used(connected, first):
     kv = await connected(session=False, idle_check_after=0.05, attempt_timeout=1.0)
     first.answers_pings = False  # what it is sent disappears, as behind a middlebox that forgot the connection

@@ -51,6 +51,7 @@ async def test_another_member_is_asked_while_the_resolver_is_silent(cluster, ope
     assert resolver.asked == ["silent.invalid"], "the address of the other member needs no lookup"
 
 
+@pytest.mark.slow
 async def test_a_call_keeps_to_its_timeout(open_client, resolver):
     kv = open_client(SILENT, timeout=0.5)
     for call in (kv.get("k"), kv.put("k", "v"), kv.wait("k", timeout=0.5)):

@@ -97,6 +97,7 @@ def test_a_closed_connection_is_detected_before_reuse(pool, first):
         assert loan.is_new
 
 
+@pytest.mark.slow
 def test_an_idle_connection_is_pinged_before_reuse(cluster, first):
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)

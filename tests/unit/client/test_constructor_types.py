@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.replay import PROJECT
 
 WRONG = {
@@ -81,7 +83,9 @@ KV = raftkv.Client("a:1")
 """
 
 
+@pytest.mark.slow
 def test_mypy_finds_each_wrong_argument(tmp_path):
+    pytest.importorskip("mypy", reason="mypy is not installed: make setup")
     program = tmp_path / "program.py"
     program.write_text("\n".join([RIGHT, *WRONG]))
     words = [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", str(program)]

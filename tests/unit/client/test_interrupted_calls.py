@@ -130,6 +130,7 @@ def logger(cluster):
 KINDS = pytest.mark.parametrize("kind", [AtSignalChecks, pytest.param(AtLines, marks=pytest.mark.long)])
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("state", ["connected", "connecting"])
 def test_an_interrupted_put_is_done_once_or_not_at_all(cluster, kind, state, kept):
@@ -164,6 +165,7 @@ def test_a_client_serves_after_an_interrupted_get(cluster, kind, kept):
     assert place > 30
 
 
+@pytest.mark.slow
 def test_other_threads_have_leases_after_an_interrupted_one(cluster, kept):
     def hold():
         with kv.lease(10):
@@ -202,6 +204,7 @@ LEASE_HOLDERS = {
 
 
 # An exception in a generator that is being closed is only reported.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize(
     ("holder", "step"),

@@ -25,6 +25,8 @@ from raftkv_jepsen.machines.waiting import wait_until
 from tests.unit.client.test_leases import renewals
 from tests.unit.client.test_tls_clients import forge, lone, serve  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_S = 60.0
 TTL_S = 4.0
 

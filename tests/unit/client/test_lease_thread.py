@@ -29,6 +29,7 @@ def new_threads(before):
     return [thread for thread in threading.enumerate() if thread.name == "raftkv-leases" and thread not in before]
 
 
+@pytest.mark.slow
 @LOOPS
 @pytest.mark.usefixtures("often")
 def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(cluster, loop_factory):
@@ -49,6 +50,7 @@ def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(cluster, loop_
         runner.run(story())
 
 
+@pytest.mark.slow
 async def test_at_risk_is_right_before_the_thread_has_run(cluster, suspend):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(100) as lease:
         cluster.set_mode(NotLeader)
@@ -58,6 +60,7 @@ async def test_at_risk_is_right_before_the_thread_has_run(cluster, suspend):
         await eventually(lambda: not lease.at_risk.is_set(), DEADLINE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the loop ends before its client
 @pytest.mark.parametrize("end", ["closed", "stopped"])
 def test_the_leases_of_a_loop_that_does_not_run_expire(cluster, caplog, end):
@@ -75,6 +78,7 @@ def test_the_leases_of_a_loop_that_does_not_run_expire(cluster, caplog, end):
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
     with asyncio.Runner() as runner:
@@ -87,6 +91,7 @@ def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
         runner.run(kv.close())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_the_thread_ends_with_a_client_that_was_never_closed(cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.threads.lease_keepalive.IDLE_POLL_S", 0.05)
@@ -104,6 +109,7 @@ async def leave(kv, lease):
     return lease.__exit__(None, None, None) if isinstance(kv, Threaded) else await lease.__aexit__(None, None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 async def test_renewals_go_on_when_the_only_endpoint_has_failed(cluster, first, open_client):
     kv = open_client(first.address)
@@ -115,6 +121,7 @@ async def test_renewals_go_on_when_the_only_endpoint_has_failed(cluster, first, 
     assert not lease.lost.is_set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_back(
     cluster, open_client, suspend, is_lost
@@ -141,6 +148,7 @@ def renewer_of(client):
     return getattr(renewer, "_renewer", renewer)
 
 
+@pytest.mark.slow
 async def test_closing_an_asyncio_client_revokes_its_leases_together(cluster, first):
     kv = raftkv.connect(cluster.endpoints, timeout=20)
     for _ in range(20):
@@ -150,6 +158,7 @@ async def test_closing_an_asyncio_client_revokes_its_leases_together(cluster, fi
     await eventually(lambda: len(first.held) >= 20, DEADLINE_S)
 
 
+@pytest.mark.slow
 async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_option(cluster, open_client, caplog):
     kv = open_client(cluster.endpoints, timeout=20)
     leases = [await enter(kv, 2) for _ in range(3)]

@@ -121,6 +121,7 @@ def test_several_guards_and_a_repeated_guarded_write(cluster):
 # Kept alive.
 
 
+@pytest.mark.slow
 async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster, first, often):
     async with raftkv.connect(cluster.endpoints) as kv:
         async with kv.lease(30.0) as lease:
@@ -141,6 +142,7 @@ def renewals(cluster: FakeCluster) -> int:
     return sum(KEEP_ALIVE in (command[0], command[-1][0] if command[0] == FORWARD else 0) for command in commands)
 
 
+@pytest.mark.slow
 def test_a_kept_lease_of_threads(cluster, often):
     before = set(threading.enumerate())  # other tests abandon clients on purpose
     with raftkv.Client(cluster.endpoints) as kv:
@@ -157,6 +159,7 @@ def test_a_kept_lease_of_threads(cluster, often):
     assert "raftkv-leases" not in names, "the thread ended with the client"
 
 
+@pytest.mark.slow
 async def test_leases_share_requests(cluster, first, often):
     async with raftkv.connect(cluster.endpoints) as kv:
         kept = [kv.lease(30.0) for _ in range(20)]
@@ -167,6 +170,7 @@ async def test_leases_share_requests(cluster, first, often):
         assert not any(lease.lost.is_set() for lease in kept)
 
 
+@pytest.mark.slow
 async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster, often):
     """With the next renewal, long before its end."""
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(30.0) as lease:
@@ -178,6 +182,7 @@ async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster, oft
         assert owned.lost.wait(15)
 
 
+@pytest.mark.slow
 async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster):
     """Measured with timers of the event loop, which fire in order even after a stall."""
     async with raftkv.connect(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
@@ -196,6 +201,7 @@ async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster)
         cluster.set_mode("serve")
 
 
+@pytest.mark.slow
 async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(cluster, suspend):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(10) as lease, kv.lease(60) as longer:
         suspend(12)
@@ -209,6 +215,7 @@ async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(cluster,
         assert await asyncio.wait_for(waiting, timeout=15), "before the next renewal would be due"
 
 
+@pytest.mark.slow
 def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_first_look(cluster, suspend):
     with raftkv.Client(cluster.endpoints) as kv, kv.lease(10) as lease, kv.lease(60) as longer:
         suspend(12)
@@ -221,6 +228,7 @@ def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_fi
             assert waiting.result(), "before the next renewal would be due"
 
 
+@pytest.mark.slow
 def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster):
     with raftkv.Client(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
         cluster.set_mode("hang")
@@ -231,6 +239,7 @@ def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster):
         cluster.set_mode("serve")
 
 
+@pytest.mark.slow
 async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(2.0) as lease:
         cluster.set_mode(NotLeader)
@@ -264,6 +273,7 @@ async def test_a_dropped_lease_is_revoked_in_the_background(cluster, open_client
     assert cluster.store.leases == []
 
 
+@pytest.mark.slow
 async def test_a_grant_that_had_to_be_repeated_counts_from_the_first_attempt(cluster):
     cluster.members[0].script.append("hang")
     async with raftkv.connect(cluster.endpoints, timeout=3, attempt_timeout=0.2) as kv, kv.lease(10) as lease:
@@ -283,6 +293,7 @@ async def test_a_grant_whose_answer_is_lost_is_withdrawn(cluster, open_client):
     assert cluster.store.leases == []
 
 
+@pytest.mark.slow
 async def test_a_grant_without_any_answer_ends_with_its_timeout(cluster, open_client):
     """A withdrawal would have no answer either."""
     kv = open_client(cluster.endpoints, timeout=1.0, attempt_timeout=0.3)

@@ -88,6 +88,7 @@ def long_pauses(monkeypatch):
         monkeypatch.setattr(f"raftkv.client.{module}.dispatcher.draw", lambda: 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pauses")
 async def test_no_quorum_anywhere_names_every_member(cluster, open_client):
     for member in cluster.members:
@@ -101,6 +102,7 @@ async def test_no_quorum_anywhere_names_every_member(cluster, open_client):
     assert cluster.store.applied == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pauses")
 async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(cluster, open_client):
     cluster.members[1].stop()
@@ -111,6 +113,7 @@ async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(cluste
         await kv.put("k", "v")
 
 
+@pytest.mark.slow
 async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(cluster, open_client):
     for member in cluster.members:
         member.mode = member.no_quorum(may_have_happened=True)
@@ -133,6 +136,7 @@ async def test_a_hanging_member_is_left_after_one_attempt(cluster, open_client):
     assert len(operations(cluster, 1)) == asked, "the next call does not try it again"
 
 
+@pytest.mark.slow
 async def test_a_member_that_answers_pings_may_answer_slowly(cluster, first, open_client):
     kv = open_client(cluster.endpoints, timeout=20.0, attempt_timeout=1.2)
     await kv.put("k", "1")
@@ -145,6 +149,7 @@ async def test_a_member_that_answers_pings_may_answer_slowly(cluster, first, ope
     assert operations(cluster, 2) == operations(cluster, 3) == [], "nobody else was asked"
 
 
+@pytest.mark.slow
 async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster, first):
     async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
         await kv.put("k", "1")
@@ -175,6 +180,7 @@ async def test_a_restarted_member_is_used_again(cluster, first, open_client):
     assert await read == b"1"
 
 
+@pytest.mark.slow
 async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, open_client):
     """Its port is open already, but nothing answers for longer than the default timeout."""
     first.refuses_greetings = True
@@ -186,6 +192,7 @@ async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, op
     await write
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pauses")
 async def test_without_members_the_error_is_unreachable_with_the_reasons(cluster, open_client):
     cluster.stop()
@@ -198,6 +205,7 @@ async def test_without_members_the_error_is_unreachable_with_the_reasons(cluster
         assert raised.value.details["endpoints"][member.address] == "connection refused"
 
 
+@pytest.mark.slow
 async def test_a_member_that_accepts_but_never_greets(cluster, open_client):
     cluster.members[0].refuses_greetings = True
     cluster.leader = cluster.members[1]
@@ -273,6 +281,7 @@ async def test_an_endpoint_of_another_cluster_is_skipped(cluster, open_client):
     assert operations(cluster, 1) == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pauses")
 async def test_endpoints_of_two_clusters_are_not_mixed(cluster, open_client):
     cluster.members[1].cluster_id, cluster.members[1].cluster_name = 78, "dev"

@@ -71,6 +71,7 @@ async def drain(kv, limit, move_to, tasks=1):
     return sorted(pair for got in await asyncio.gather(*(work() for _ in range(tasks))) for pair in got)
 
 
+@pytest.mark.slow
 @MOVES
 @pytest.mark.parametrize("has_take", [True, False], ids=["this version", "older members"])
 async def test_values_of_any_size_are_returned_once(cluster, kv, move_to, has_take):

@@ -177,6 +177,7 @@ async def test_the_verbs_of_the_cluster(kv, cluster):
     assert await kv.move_leader("n1") == cluster.members[0].hint, "asked where the leader is now"
 
 
+@pytest.mark.slow
 async def test_a_defragmentation_may_take_long_at_one_member(kv, cluster, closed_address):
     """Long after the time of an attempt, while the member shows that it lives; asked of the one that was named, which
     does not lead.

@@ -68,6 +68,7 @@ async def test_events_that_are_received_but_not_read_are_not_skipped(kv, cluster
         assert watch.next_revision == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["hang_up", "stop", "silence", "shutting_down"])
 async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, open_client, end):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
@@ -95,6 +96,7 @@ async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, 
         assert await reader == [(9, b"k/1"), (9, b"k/2")], "half a revision was not handed on, and none is doubled"
 
 
+@pytest.mark.slow
 async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch("k") as watch:
@@ -106,6 +108,7 @@ async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluste
         assert await reader == [(5, b"k")]
 
 
+@pytest.mark.slow
 async def test_short_polls_keep_a_member_that_answers_and_leave_a_silent_one(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch("k") as watch, asyncio.timeout(20):
@@ -161,6 +164,7 @@ async def test_a_final_refusal_ends_the_watch(kv, cluster):
         await kv.watch("k").started()
 
 
+@pytest.mark.slow
 async def test_a_watch_that_no_member_serves_raises_the_reason(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=2, attempt_timeout=1.0)
     for member in cluster.members:
@@ -317,6 +321,7 @@ async def test_wait_returns_the_key(kv, cluster):
     assert cluster.leader.requests[-1] == [WAIT, 2, False, [b"k", b"missing"], 1]
 
 
+@pytest.mark.slow
 async def test_a_wait_stays_at_a_member_that_answers_pings(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=15.0, attempt_timeout=1.0)
     await kv.put("k", "v")

@@ -123,6 +123,7 @@ raise ValueError("raised")
 """
 
 
+@pytest.mark.slow
 def test_a_process_writes_its_last_lines_and_ends_also_without_a_reader(pipe):
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout == "printed\n"

@@ -59,6 +59,7 @@ def test_each_of_several_getters_gets_an_item():
             assert sorted(getter.result(30) for getter in getters) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_no_simple_queue_of_the_product_is_read_with_a_timeout(project):
     for path in (path for folder in ("raftkv", "cli") for path in (project / folder).rglob("*.py")):
         text = path.read_text()

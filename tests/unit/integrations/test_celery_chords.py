@@ -244,6 +244,7 @@ def test_a_chord_ends_when_its_user_gets_no_more_leases(shop, monkeypatch):
     assert shop.run_all() == [[0, 1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{"task_serializer": "pickle"}, {"task_serializer": "msgpack"}, {"task_compression": "zlib"}]
 )
@@ -303,6 +304,7 @@ def test_a_chord_of_0_3_2_is_finished(shop):
     assert shop.run_all() == [[0, 1, 2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Killed, Unreachable, OutcomeUnknown])
 def test_the_callback_is_sent_once_whichever_request_of_the_last_part_fails(shop, monkeypatch, fault):
     left = [-1]

@@ -165,6 +165,7 @@ def agrees_with_the_dumb_twin(model: Model, draw: Callable[[], Operation]) -> No
     assert min(verdicts[True], verdicts[False]) > 100, "both verdicts were compared"
 
 
+@pytest.mark.slow
 def test_the_search_agrees_with_brute_force():
     agrees_with_the_dumb_twin(REGISTER, drawn_on_a_register)
 
@@ -175,6 +176,7 @@ def test_what_a_correct_store_answers_is_valid(model, seed):
     assert check_linearizable(recorded(model, random.Random(seed), count=300), model).word == VALID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [REGISTER, COUNTER, APPENDS], ids=lambda model: model.name)
 @pytest.mark.parametrize("seed", seeds(2, 5))
 def test_stale_reads_are_caught(model, seed):
@@ -208,5 +210,6 @@ def drawn_on_a_list() -> Operation:
     return operation("read", None, random.sample(range(5), random.choice((0, 0, 1, 1, 2, 3))), at=drawn_time())
 
 
+@pytest.mark.slow
 def test_the_shortcut_for_lists_agrees_with_brute_force():
     agrees_with_the_dumb_twin(APPENDS, drawn_on_a_list)

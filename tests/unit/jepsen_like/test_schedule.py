@@ -181,6 +181,7 @@ def test_a_cluster_that_does_not_recover_fails(context, history, broken):
     assert schedule.recovery.word == INVALID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metrics", "words"),
     [

@@ -156,6 +156,7 @@ async def close_as_old_client(kv, reason):
     await kv.lease_revoke(shared_lease_id(job_prefix(JOB)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away_s", [8, 133, DAY_S - 100, DAY_S])
 @pytest.mark.parametrize("end", ["closed", "closed by an old client", "finished"])
 @pytest.mark.parametrize("is_used_again", [False, True])

@@ -62,6 +62,7 @@ class Rank:
         await self.served
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [

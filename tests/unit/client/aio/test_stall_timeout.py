@@ -69,6 +69,7 @@ async def test_a_step_that_ends_late_is_repeated(monkeypatch):
     assert len(over) == 2
 
 
+@pytest.mark.slow
 async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cluster):
     """The greetings have arrived: the client's process was stalled."""
     loop = asyncio.get_running_loop()

@@ -68,6 +68,7 @@ def fork_an_asyncio_client(closed_address):
     loop.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [fork_a_blocking_client, fork_an_asyncio_client])
 def test_a_forked_child_is_told_to_make_a_client_of_its_own(closed_address, project, story):
     """In a new process: gRPC skips its own preparation of a fork while threads of earlier tests are still in it."""

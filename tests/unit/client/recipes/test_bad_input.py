@@ -14,6 +14,8 @@ from raftkv.client.recipes.pool import list_pools, list_requests
 from raftkv.errors import RaftKVError
 from tests.integration.in_process import run_in_process
 
+pytestmark = pytest.mark.slow
+
 HUGE = 10**18
 
 

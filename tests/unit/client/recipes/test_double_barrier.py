@@ -26,6 +26,7 @@ def cut_off(participant):
     lose_lease(participant._kv, has_ended=False)
 
 
+@pytest.mark.slow
 async def test_it_is_counted_once(cluster, new):
     first, second, third = new(), new(), new()
     entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]

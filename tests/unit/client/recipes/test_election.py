@@ -10,6 +10,8 @@ from raftkv.client.recipes.election import AsyncElection
 from raftkv.errors import LockLost
 from tests.unit.client.recipes.conftest import lose_lease
 
+pytestmark = pytest.mark.interpreter
+
 
 async def test_a_block_campaigns_and_resigns(kv):
     election = AsyncElection(kv, "x")

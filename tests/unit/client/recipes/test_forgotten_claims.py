@@ -11,6 +11,8 @@ from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import FencingTokenStale
 
+pytestmark = pytest.mark.interpreter
+
 
 async def test_an_item_of_a_queue(kv):
     await AsyncQueue(kv, "q").put("x")

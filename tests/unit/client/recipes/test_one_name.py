@@ -86,6 +86,7 @@ CONFLICTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [two for two in permutations(USES, 2) if frozenset(two) not in CONFLICTS])
 async def test_both_work(kv, first, second):
     await first(kv)

@@ -70,6 +70,7 @@ def needed(method, given, text):
             yield name, ARGUMENTS.get(name, text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "method", "name"), list(calls()))
 def test_a_call(kv, make, method, name):
     for value in ("3", timedelta(seconds=3), float("nan")):

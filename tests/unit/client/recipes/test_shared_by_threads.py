@@ -15,6 +15,8 @@ from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.turns import Turns
 
+pytestmark = pytest.mark.interpreter
+
 THREADS = 6
 BURSTS = 4
 BURST = 8
@@ -39,6 +41,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):

@@ -291,6 +291,7 @@ async def test_a_lost_member_of_a_group_joins_again(kv):
     assert [(member.name, member.value) for member in await group.members()] == [(b"worker-7", b"b")]
 
 
+@pytest.mark.slow
 async def test_true_and_false_mean_what_they_mean_for_other_locks(kv):
     """To wait as without an argument, and not to wait."""
     first, second = AsyncLock(kv, "x"), AsyncLock(kv, "x", timeout=30)

@@ -9,6 +9,8 @@ import pytest
 
 import raftkv
 
+pytestmark = pytest.mark.interpreter
+
 
 def test_all_clients_are_on_one_cluster(raftkv_cluster):
     with raftkv.Client("a:1") as first, raftkv.Client(endpoints="etcds://b:1", timeout=1) as second:
@@ -23,6 +25,7 @@ def test_all_clients_are_on_one_cluster(raftkv_cluster):
             first.backup(lambda data: None)
 
 
+@pytest.mark.slow
 def test_a_wait_ends_soon(raftkv_cluster):
     with raftkv.Client() as kv, kv.lock("x"):
         with pytest.raises(raftkv.NotAcquired):
@@ -82,6 +85,7 @@ def test_a_watch(raftkv_cluster):
         assert [next(watch).type, next(watch).type] == ["put", "delete"], "its lease ends"
 
 
+@pytest.mark.slow
 async def test_asyncio_takes_the_same_course_each_time(raftkv_cluster):
     async with raftkv.connect() as kv, raftkv.connect() as other:
 
@@ -160,6 +164,7 @@ def beside_an_event_loop_that_waits(kv, seconds):
     time_out(kv, seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wait", [in_a_thread, in_a_pool, in_the_background, beside_an_idle_event_loop, beside_an_event_loop_that_waits]
 )
@@ -210,6 +215,7 @@ async def test_a_thread_wakes_the_watch_of_a_task(raftkv_cluster):
     assert event.value == b"b"
 
 
+@pytest.mark.slow
 async def test_timeouts_of_asyncio_count_the_time_of_the_machine(raftkv_cluster):
     async with raftkv.connect() as kv:
         with pytest.raises(raftkv.DeadlineExceeded):

@@ -27,6 +27,7 @@ async def wait(request, kv):
     del held  # a grant that is dropped earlier would end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [3, 8, 11, 14, 22])  # the lease lasts for 10 s, and a request for 5 s
 async def test_an_outage_until_the_timeout_is_unreachable(cluster, wait, timeout):
     waiter, away_at = cluster.connect(), cluster.now_s + 0.1

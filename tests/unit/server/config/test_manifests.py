@@ -80,6 +80,7 @@ def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path, name: str) -> No
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
 @pytest.mark.parametrize("folder", ["base", "example"])
 def test_kustomize_renders(folder: str) -> None:
@@ -94,3 +95,10 @@ def test_kustomize_renders(folder: str) -> None:
         assert made.stdout.count("scheme: HTTPS") == 3
         assert made.stdout.count(f"image: registry.example.com/raftkv:{raftkv.__version__}") == 2
         assert "storageClassName: local-ssd" in made.stdout
+
+
+def test_compose_builds_its_image_once() -> None:
+    """Parallel builds of one tag can collide, and the other members must not look for it in a registry."""
+    shared, _, services = (PROJECT / "docker-compose.yml").read_text().partition("\nservices:\n")
+    assert "  build:" not in shared and "\n  pull_policy: never\n" in shared
+    assert services.count("  build:") == 1

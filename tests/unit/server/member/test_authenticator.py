@@ -259,6 +259,7 @@ async def test_concurrent_logins_share_a_failed_verification(server: Logins, mon
     assert [type(result) for result in results] == [ShuttingDown] * 3
 
 
+@pytest.mark.slow
 async def test_the_cache_is_limited(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password_verifier, "REMEMBERED_MAX", 1)
     for name in ("ann", "root", "ann"):

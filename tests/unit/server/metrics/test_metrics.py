@@ -161,6 +161,7 @@ async def test_a_removed_peer_disappears(server: Server) -> None:
     assert not [key for key in samples if ("To", "b") in key[1]]
 
 
+@pytest.mark.slow
 async def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(server: Server) -> None:
     now_s, counters = [90.0], server.member.counters
     counters.loop_stall = RecentMaximum(lambda: now_s[0])

@@ -69,6 +69,7 @@ def test_the_largest_writers_are_kept_for_two_windows():
     assert writers.rates() == []
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_metrics_have_names_only_where_anybody_can_read_the_keys(server, monkeypatch):  # noqa: F811
     await server.api.execute([PUT, 0, b"secret\n/k", b"v", 0, 0])

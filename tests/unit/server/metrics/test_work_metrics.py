@@ -24,6 +24,7 @@ def work_of(server):  # noqa: F811
     }
 
 
+@pytest.mark.slow
 async def test_the_leader_shows_queues_and_pools(server, monkeypatch):  # noqa: F811
     monkeypatch.setattr(work_metrics, "TENANTS_MAX", 1)
     monkeypatch.setattr(work_metrics, "QUEUES_MAX", 1)

@@ -509,6 +509,7 @@ def test_broken_http_is_answered_in_json_without_a_traceback(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_an_unwanted_body_is_bounded(run: Run) -> None:
     async def scenario() -> None:
         async with opened() as rig:
@@ -584,6 +585,7 @@ def test_random_bytes_end_their_connection_and_nothing_else(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_half_open_and_slow_connections_end_at_the_deadline(run: Run) -> None:
     async def scenario() -> None:
         async with opened(first_bytes_deadline_ms=200) as rig:

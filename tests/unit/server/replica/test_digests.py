@@ -12,6 +12,8 @@ from raftkv.server.replica.digests import REPORTS_KEPT_MAX, Digests, Mismatch, m
 from tests.unit.server.replica.minicluster import Member, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
 
+pytestmark = pytest.mark.compiled
+
 THREE = Configuration(frozenset({1, 2, 3}))
 FIVE = Configuration(frozenset({1, 2, 3, 4, 5}))
 
@@ -54,6 +56,7 @@ def test_most_aligned_index_has_the_most_trailing_zeros(after: int, count: int):
     assert found & -found == max(zeros)[0]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 30), st.integers(1, 30)), min_size=20, max_size=20))
 def test_members_at_different_indexes_report_common_ones(paces: list[tuple[int, int]]):
     reported: list[set[int]] = [set(), set()]

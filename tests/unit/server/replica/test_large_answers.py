@@ -1,5 +1,7 @@
 """Reads while there is no room for large answers, and ranges that are read in part."""
 
+import pytest
+
 from raftkv.server.replica.reads import CURSORS_MAX
 from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
@@ -38,6 +40,7 @@ def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:
     assert bench.service.is_idle
 
 
+@pytest.mark.slow
 def test_few_ranges_are_read_in_part_at_a_time() -> None:
     """Clients that do not read cannot keep the others from theirs."""
     bench = with_long_range(steps=5)

@@ -117,6 +117,7 @@ def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster: MiniC
     assert not any(lives(member) for member in cluster.members.values())
 
 
+@pytest.mark.slow
 def test_a_lease_renewed_in_time_continues_without_log_entries(cluster: MiniCluster, leader: Member):
     grant(cluster, leader)
     before = leader.raft.log.last_index
@@ -331,6 +332,7 @@ def test_after_a_pause_a_lease_that_was_not_renewed_has_what_the_log_says(cluste
     assert time_left_ms(cluster, leader) == lease.remaining_ms < TTL_MS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_ms", [400, 600, 3 * TTL_MS])
 @pytest.mark.parametrize("running_ms", [100, 1_000])
 def test_a_lease_ends_although_its_leader_pauses_again_and_again(
@@ -345,6 +347,7 @@ def test_a_lease_ends_although_its_leader_pauses_again_and_again(
         assert ran_ms <= 2 * TTL_MS + LATE_MS
 
 
+@pytest.mark.slow
 def test_a_lease_that_is_renewed_survives_every_pause(cluster: MiniCluster, leader: Member) -> None:
     grant(cluster, leader)
     for _ in range(5):
@@ -495,6 +498,7 @@ def test_a_keep_alive_after_a_full_disk_waits_only_for_the_pause(cluster: MiniCl
     assert [answers[0][2] for answers in sink.answers] == [[60_000]]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("refused")
 def test_a_keep_alive_whose_lease_ends_while_it_waits_is_answered(cluster: MiniCluster, leader: Member) -> None:
     """Nothing is left to propose then, whose end would answer it."""

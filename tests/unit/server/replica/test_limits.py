@@ -119,6 +119,7 @@ def test_keep_alives_get_through_when_clients_read_too_much_and_the_other_way_ro
         assert sink.ends == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["write_queue", "proposed_writes", "pending_reads", "lessor", "forwarding"])
 def test_late_requests_end_in_linear_time(kind: str) -> None:
     """A loop over one list that looks each group up in another would take seconds for these."""

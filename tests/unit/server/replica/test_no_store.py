@@ -133,6 +133,7 @@ def test_a_backup_waits_until_the_member_has_every_acknowledged_write():
     assert decided == [(None, leader.storage.store.revision)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("cut_for_ms", [0, 10_000])
 def test_a_member_that_is_cut_off_gives_only_a_stale_backup(role, cut_for_ms):

@@ -136,6 +136,7 @@ class Play:
             self.cluster.pass_time(100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_member_at_rest_has_no_work(seed: int) -> None:
     play = Play(seed)

@@ -77,6 +77,7 @@ class Rig:
             member.storage.store.attach_watch_hub(member.storage.watches)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live_percent", [0, 70, 93])
 def test_a_flood_of_overwrites_is_slowed_and_small_writes_pass_it(live_percent):
     rig = Rig()
@@ -116,6 +117,7 @@ def test_as_much_history_is_kept_as_fits():
     assert 62 <= rig.store.revision - rig.store.compact_revision <= 68
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_history_that_frees_little_is_kept(restarts):
     rig = Rig()
@@ -151,6 +153,7 @@ class OlderService:
         return getattr(self._service, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_older", [False, True])
 def test_the_fullest_member_decides(monkeypatch, is_older):
     rig = Rig()

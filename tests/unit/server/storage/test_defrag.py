@@ -136,6 +136,7 @@ async def test_a_small_overlay_is_committed_on_the_way(tmp_path: Path) -> None:
     assert not rig.failed
 
 
+@pytest.mark.slow
 async def test_watches_waits_ranges_and_leases_are_unaffected(rig: Rig) -> None:
     sink, hub = Sink(), rig.storage.watches
     watcher, revision = hub.create([WATCH_CREATE, b"w/", b"w0", 0, 0], sink, 1)
@@ -267,6 +268,7 @@ async def test_too_little_disk_space_is_refused_with_figures(rig: Rig, monkeypat
     await check_unchanged(rig, old, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["copy", "commit", "rename"])
 async def test_a_disk_that_becomes_full_changes_nothing(
     where: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -103,6 +103,7 @@ def test_saves_that_queue_up_during_a_sync_are_synced_together(run: Run) -> None
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_full_disk_keeps_the_saves_until_there_is_space(run: Run) -> None:
     async def scenario() -> None:
         full = threading.Event()

@@ -8,6 +8,8 @@ import asyncio
 import time
 from typing import Any
 
+import pytest
+
 from raftkv.wire.commands import (
     COMPARE_VERSION,
     COUNT_ONLY,
@@ -85,6 +87,7 @@ class TimedClient(NativeClient):
         return max(times)
 
 
+@pytest.mark.slow
 def test_no_request_holds_a_member_for_a_heartbeat() -> None:
     async def main() -> None:
         client = TimedClient()

@@ -8,6 +8,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
+
 from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
@@ -284,6 +286,7 @@ def reopened(driver: Driver) -> None:
     driver.store = Store.open(keyspace, LIMITS)
 
 
+@pytest.mark.slow
 def test_stories(tmp_path: Path) -> None:
     outcomes: dict[str, int] = {}
     for seed in range(SEEDS):

@@ -17,6 +17,7 @@ def key(draw: random.Random) -> bytes:
     return name + b"x" * 490 if draw.random() < 0.05 else name  # some share a record of LMDB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("twin", TWINS)
 @pytest.mark.parametrize("seed", seeds(1, 3))
 def test_a_count_is_right_whatever_is_written_meanwhile(

@@ -1,5 +1,6 @@
 """Sorted windows over keys that come in any order."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ def fill(overlay: Overlay, key: bytes, position: int) -> None:
     overlay.add(key, record, record)
 
 
+@pytest.mark.slow
 @given(st.lists(keys | st.none(), max_size=80), keys, keys | st.none(), st.integers(1, 10))
 def test_a_window_is_the_start_of_the_sorted_keys(
     story: list[bytes | None], start: bytes, end: bytes | None, items_max: int

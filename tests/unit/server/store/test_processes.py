@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.store import Store
 from tests.unit.server.store.stores import LIMITS, get
@@ -67,6 +69,7 @@ def test_a_store_killed_during_commits_is_consistent(project: Path, tmp_path: Pa
         store.close()
 
 
+@pytest.mark.slow
 def test_neither_digest_nor_bytes_depend_on_the_hash_seed(project: Path) -> None:
     outputs = {
         subprocess.run(

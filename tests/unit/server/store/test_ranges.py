@@ -199,6 +199,7 @@ def expected(driver: Driver, flags: int, limit: int, order: int, target: int, by
     return [0, revision, found, len(found) < len(candidates), count]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, 4))
 def test_steps_of_any_size_find_the_same_answer(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = random.Random(seed)

@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -39,6 +40,7 @@ def test_a_search_that_starts_at_a_key_meets_it_and_all_behind_it(start: bytes, 
         assert encode_key(other) + POSITION.pack(2, 0) >= seek_key(start)
 
 
+@pytest.mark.slow
 @given(long_keys | short_keys, st.integers(1, 300))
 def test_records_give_back_the_key_and_every_pointer(key: bytes, count: int) -> None:
     pointers = [pointer(2 * revision, 1) for revision in range(1, count + 1)]
@@ -53,6 +55,7 @@ def test_records_give_back_the_key_and_every_pointer(key: bytes, count: int) -> 
         assert newest_pointer(item, revision) == pointer(min(revision // 2, count) * 2, 1)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(long_keys | short_keys, st.integers(0, 300)))
 def test_the_records_of_many_keys_are_those_of_each(counts: dict[bytes, int]) -> None:
     pointers = {key: [pointer(revision) for revision in range(1, count + 1)] for key, count in counts.items() if count}

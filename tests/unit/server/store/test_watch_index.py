@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from raftkv.server.store.watch import watch_index
 from raftkv.server.store.watch.watch_index import WatchIndex
 from raftkv.wire.commands import prefix_range_end
@@ -36,6 +38,7 @@ def test_every_range_that_has_the_key_is_found_once_and_no_other() -> None:
             assert set(found) == expected
 
 
+@pytest.mark.slow
 def test_ranges_that_come_and_go_cost_no_more_among_thousands() -> None:
     """An event after each change must not look at all of them, as sorting would."""
     random, index = Random(1), WatchIndex()

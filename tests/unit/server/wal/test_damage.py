@@ -84,6 +84,7 @@ def assert_nothing_lost(saved, applied_index):
     assert behind(saved, applied_index) == WRITTEN[applied_index:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", [b"\xa5" * 16, bytes(512), b"\xa5" * 512], ids=["bytes", "zeros", "sector"])
 def test_damage_anywhere_before_the_stores_index_costs_nothing(garbage):
     """Headers of segments and of frames included, on an only member, too."""

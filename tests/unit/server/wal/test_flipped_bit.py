@@ -18,6 +18,7 @@ def repaired(damaged: bytes) -> bytes | None:
     return flipped_bit.repaired(memoryview(bytes(OFFSET) + damaged + bytes(100)), OFFSET)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, 8, 25, 300])
 def test_every_bit(size_bytes: int) -> None:
     whole = frame_of(size_bytes)
@@ -40,6 +41,7 @@ def test_two_bits_and_missing_bytes_are_no_flipped_bit() -> None:
     assert repaired(whole[:100]) is None
 
 
+@pytest.mark.slow
 def test_long_frames_have_a_second_checksum() -> None:
     """The longer the frame, the more often other damage looks like a flipped bit."""
     source = Random(3)

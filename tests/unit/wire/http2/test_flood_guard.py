@@ -108,6 +108,7 @@ def test_many_windows_in_one_frame_of_settings_are_one(monkeypatch: pytest.Monke
     assert changes == [1_999]
 
 
+@pytest.mark.slow
 def test_a_window_change_for_many_queued_streams_is_expensive() -> None:
     connection = answering(frames.settings({frames.INITIAL_WINDOW_SIZE: 0}))
     connection.receive(b"".join(map(request, range(10_000))), 0)

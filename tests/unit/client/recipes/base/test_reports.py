@@ -13,6 +13,8 @@ from raftkv.client.recipes.base.reports import as_text
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired, RaftKVError, ValueTooLarge
 
+pytestmark = pytest.mark.interpreter
+
 
 class Unreadable:
     """Neither JSON nor text."""

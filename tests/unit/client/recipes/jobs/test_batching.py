@@ -65,6 +65,7 @@ async def test_one_request_reports_and_claims_for_all_slots(kv, jobs):
     assert done <= 160 * OPERATIONS_PER_JOB + 60
 
 
+@pytest.mark.slow
 async def test_two_workers_rarely_collide(cluster, jobs):
     await submit(jobs, 640)
     clients = [cluster.connect(), cluster.connect()]

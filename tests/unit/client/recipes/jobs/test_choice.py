@@ -41,6 +41,7 @@ async def queue(jobs, new):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_order_of_priority_and_submission_holds_across_kinds(worker, monkeypatch, seed):
     monkeypatch.setattr(choice, "QUEUED_READ", 3)

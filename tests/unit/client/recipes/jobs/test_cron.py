@@ -168,6 +168,7 @@ async def test_the_clock_of_a_client_does_not_matter(jobs, cluster, monkeypatch,
     assert await run_hours(jobs) == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missed", "steps_h", "expected"),
     [
@@ -357,6 +358,7 @@ async def test_other_ways_to_write_the_times(jobs, expression, same):
     assert (await jobs.submit("x", cron=expression, zone=BERLIN)).next_run == expected.after(START)
 
 
+@pytest.mark.slow
 async def test_keep_removes_the_runs_but_not_the_cancelled_job(jobs, cluster):
     await jobs.submit("x", job_id="a", cron=HOURLY, keep=60)
     await hours(cluster, jobs, 1)

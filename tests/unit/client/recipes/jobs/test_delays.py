@@ -32,6 +32,7 @@ async def state_of(jobs, job_id):
     return (await jobs.show(job_id)).state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [(0,), (0, 3, -20, 3600, -86400)], ids=["right clocks", "wrong clocks"])
 async def test_the_leader_queues_each_job_at_its_time(led, monkeypatch, ahead_s):
     kv, chance, due = led.connect(), Random(1), {}

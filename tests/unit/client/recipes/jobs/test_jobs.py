@@ -117,6 +117,7 @@ async def test_workers_that_start_together_lose_few_races(jobs, cluster, monkeyp
     assert requests < 50 * (5 + 3 * 3)
 
 
+@pytest.mark.slow
 async def test_the_cost_of_a_claim_does_not_grow_with_the_workers(jobs, cluster, monkeypatch):
     for number in range(1_500):
         await jobs.submit("x", job_id=str(number))
@@ -226,6 +227,7 @@ async def test_a_result_that_is_too_large_fails_the_job(jobs):
     assert (job.state, "too large" in job.error) == ("failed", True)
 
 
+@pytest.mark.slow
 async def test_room_is_reserved_for_what_workers_report(jobs, monkeypatch):
     limit = 50_000  # a large document would be parsed 300 times
     monkeypatch.setattr(job_model, "DOCUMENT_BYTES_MAX", limit)
@@ -371,6 +373,7 @@ async def test_a_job_whose_need_was_removed_fails(jobs, cluster, removed_by):
     assert await jobs.kv.get_prefix("jobs/w/") == []
 
 
+@pytest.mark.slow
 async def test_a_job_can_need_many_others(jobs):
     """More than fit into a transaction."""
     needs = [f"part{number:03}" for number in range(300)]
@@ -508,6 +511,7 @@ async def test_a_waiting_job_that_version_0_1_has_released_runs_once(jobs, clust
 # Many of them, with answers that are cut.
 
 
+@pytest.mark.slow
 async def test_no_claim_is_taken_away_because_an_answer_was_cut(monkeypatch):
     cluster = new_cluster(monkeypatch, random.Random(1), range_reply_bytes_max=SMALL_REPLIES)
     jobs = AsyncJobs(cluster.connect(), "jobs")

@@ -59,6 +59,7 @@ def id_of(entry):
     return id_of_queue_name(entry.key.removeprefix(b"jobs/q/"))
 
 
+@pytest.mark.slow
 async def test_no_poll_reads_a_sweep_for_others(worker, keys_read):
     submitter, idle = worker(), worker()
     await submitter.submit_all(SWEEP)
@@ -83,6 +84,7 @@ async def test_the_jobs_of_older_clients_are_passed_once_by_all_workers_together
     assert sum(keys_read) < FEW_KEYS
 
 
+@pytest.mark.slow
 async def test_submitters_that_overlap_leave_little_to_read(worker, keys_read, monkeypatch):
     monkeypatch.setattr(kinds, "PAGE_KEYS", 50)
     await asyncio.gather(*(worker().submit_all(SWEEP[:16]) for _ in range(32)))
@@ -132,6 +134,7 @@ async def test_only_queued_jobs_with_resources_have_entries(worker, kv):
         await claim.fail("boom")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "is_full"), [(0, False), (1, False), (2, False), (3, True)])
 async def test_readings_are_right_after_changes_by_clients_of_any_version(worker, kv, monkeypatch, seed, is_full):
     for name, value in {"PAGE_KEYS": 6, "SPAN_READ": 2, "KINDS_READ": 2, "CHECKPOINT_KEYS": 5}.items():
@@ -185,6 +188,7 @@ async def test_the_first_job_of_each_kind(worker):
     ]
 
 
+@pytest.mark.slow
 async def test_an_idle_worker_deletes_stale_entries_but_no_keys_of_other_programs(worker, kv, monkeypatch):
     monkeypatch.setattr(choice, "TIDY_S", 8.0)
     jobs = worker()

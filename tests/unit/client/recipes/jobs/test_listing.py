@@ -61,6 +61,7 @@ def answered(cluster, monkeypatch):
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 async def test_lists_are_right_beside_old_clients(kv, jobs, monkeypatch, seed):
     small = {"SMALL_QUEUE_JOBS": 3, "CHECKPOINT_REVISIONS": 6, "WINDOW_ENTRIES": 4, "OVERLAP_JOBS": 2, "PAGE_JOBS": 9}
@@ -95,6 +96,7 @@ async def test_lists_are_right_beside_old_clients(kv, jobs, monkeypatch, seed):
             assert await newest_first(kv, state) == (in_state[::-1], len(in_state))
 
 
+@pytest.mark.slow
 async def test_a_list_reads_no_more_in_a_larger_queue(kv, jobs, answered):
     await write_as_old_client(kv, numbered(1, "failed"))
     costs = []
@@ -180,6 +182,7 @@ async def test_the_first_jobs_of_a_large_batch(kv, jobs):
         assert [job.order for job in await jobs.list(limit=limit)] == [*range(1, limit + 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_idle", [False, True])
 async def test_workers_advance_the_checkpoint(kv, jobs, monkeypatch, is_idle):
     monkeypatch.setattr(listing, "IDLE_UPKEEP_INTERVAL_S", 40.0)

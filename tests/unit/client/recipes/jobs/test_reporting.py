@@ -10,6 +10,8 @@ from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, RESERVED, TXN
 from tests.unit.client.recipes.conftest import lose_lease
 
+pytestmark = pytest.mark.interpreter
+
 REPORTS = {
     "complete": (lambda claim: claim.complete("done"), "succeeded", 1),
     "fail": (lambda claim: claim.fail("boom"), "queued", 1),
@@ -57,6 +59,7 @@ async def until_state(jobs, job_id, state):
     raise AssertionError(f"it is not {state}")
 
 
+@pytest.mark.slow
 @reports
 @pytest.mark.parametrize("from_request", range(3))
 @pytest.mark.parametrize("is_applied", [False, True])

@@ -9,6 +9,8 @@ from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.slow_cluster import run_slowly, slow_client
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 40
 
 

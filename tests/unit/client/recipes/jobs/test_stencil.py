@@ -81,6 +81,7 @@ async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypa
     assert sorted(submitted, key=lambda job: (job.revision, job.id)) == submitted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [1, 2, 3])
 @pytest.mark.parametrize("labels", [None, {"a": "b"}])
 async def test_unconfirmed_jobs_can_be_submitted_again(monkeypatch, cluster, kv, labels, lost):

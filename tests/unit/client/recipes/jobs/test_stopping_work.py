@@ -12,6 +12,8 @@ import pytest
 
 import raftkv
 
+pytestmark = pytest.mark.interpreter
+
 LONG = {"ttl": 1e6}
 DEADLINE_S = 60
 

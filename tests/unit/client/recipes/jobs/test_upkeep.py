@@ -24,6 +24,7 @@ def set_wall_clock(cluster, monkeypatch):
     return set_clock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [-3600, 3600])
 async def test_a_machine_with_a_wrong_clock_delays_nobody(jobs, cluster, set_wall_clock, ahead_s):
     set_wall_clock(ahead_s)
@@ -66,6 +67,7 @@ async def test_an_interval_is_kept_although_each_run_is_late(jobs, cluster):
         await claim.complete()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [-3600, -30, 30, 3600])
 async def test_an_interval_stays_although_another_clock_measures_it(jobs, cluster, set_wall_clock, ahead_s):
     """As after a change of leaders. Only the first run can come earlier."""
@@ -101,6 +103,7 @@ async def test_a_recurring_job_that_is_submitted_anew_runs_after_one_interval(jo
         await claim.complete()
 
 
+@pytest.mark.slow
 async def test_many_workers_share_the_upkeep(cluster, monkeypatch):
     """One that is idle looks every few seconds, and not each of them."""
     looked = []

@@ -117,6 +117,7 @@ async def test_days_are_split_and_a_long_attempt_is_folded_in_steps(jobs, cluste
         await jobs.usage(since=7)
 
 
+@pytest.mark.slow
 async def test_records_stay_few_also_behind_foreign_keys(jobs, cluster, kv):
     for number in range(40):
         await kv.put(f"jobs/raftkv.usage/new/0-{number}", ["", "[]", '{"tenant": 1}'][number % 3])
@@ -125,6 +126,7 @@ async def test_records_stay_few_also_behind_foreign_keys(jobs, cluster, kv):
     assert await totals(jobs) == {"gpu": pytest.approx(sum(map(gpu_seconds, ended)), abs=1e-3)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [Fault("answer lost", 2.5), Fault("request lost", 10), Fault("quota", 2.5), Fault("cancel")], ids=str
 )
@@ -170,6 +172,7 @@ async def test_the_report_ranks_the_tenants_of_all_queues(kv, cluster, monkeypat
     ]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_machine_counts_a_core_by_default_and_whole_gpus(site):
     await site.jobs.submit("10", tenant="ann")

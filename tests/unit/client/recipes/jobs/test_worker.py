@@ -9,6 +9,8 @@ import pytest
 
 import raftkv
 
+pytestmark = pytest.mark.interpreter
+
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def work(request, raftkv_cluster):
@@ -59,6 +61,7 @@ def test_results_and_failures(work, jobs, caplog):
     assert record.exc_info
 
 
+@pytest.mark.slow
 def test_a_signal_ends_it_in_an_orderly_way(work, jobs):
     """One job ends in time, another one does not, and a third one does not begin."""
     for name in ("quick", "slow", "next"):

@@ -187,6 +187,7 @@ async def test_if_jobs_fail_on_all_machines_none_is_set_aside(worker):
     assert not any(each.is_set_aside for each in await workers[0].workers())
 
 
+@pytest.mark.slow
 async def test_a_job_is_left_to_busy_machines_for_a_minute_only(worker, cluster):
     first, busy = worker("first"), worker("busy")
     await busy.submit("x", job_id="long")

@@ -406,6 +406,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.slow
 def test_no_message_breaks_the_native_handler(run: Run) -> None:
     def scenario() -> None:
         for _ in range(300):
@@ -486,6 +487,7 @@ SLOW_REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_of", SLOW_REQUESTS.values(), ids=SLOW_REQUESTS.keys())
 @pytest.mark.parametrize("greets_first", [True, False])
 def test_many_requests_of_one_read_leave_turns_to_others(run: Run, request_of, greets_first):

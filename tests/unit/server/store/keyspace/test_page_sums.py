@@ -67,6 +67,7 @@ def reopen(path):
     LmdbKeyspace.open(path, LIMITS).close()
 
 
+@pytest.mark.slow
 def test_one_flipped_bit_anywhere_in_use_keeps_the_store_from_being_opened(tmp_path):
     path = made_store(tmp_path)
     draw = random.Random(2)
@@ -81,6 +82,7 @@ def test_one_flipped_bit_anywhere_in_use_keeps_the_store_from_being_opened(tmp_p
     reopen(path)
 
 
+@pytest.mark.slow
 def test_the_only_member_can_flip_a_bit_back(tmp_path):
     path = made_store(tmp_path)
     with open(path, "rb") as file:
@@ -99,6 +101,7 @@ def test_the_only_member_can_flip_a_bit_back(tmp_path):
         page_sums.PageSums(path, flips_back=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_what_a_commit_has_changed_is_found_in_the_trees(tmp_path, seed):
     path, draw = str(tmp_path / "any.lmdb"), random.Random(seed)
@@ -174,6 +177,7 @@ def test_a_commit_does_not_copy_damage_into_a_new_page(tmp_path):
         reopen(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flip_bit", [damage.flip_bit_on_disk, damage.flip_bit])
 def test_what_the_disk_returns_or_others_write_is_compared_before_it_is_an_answer(tmp_path, flip_bit):
     path = tmp_path / "store.lmdb"

@@ -19,6 +19,7 @@ async def pool_of(site, capacity=None, **settings):
     return pool
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_job_over_its_quota_holds_no_machine(site):
     pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 4}})
@@ -54,6 +55,7 @@ async def test_jobs_and_other_requests_share_a_pool(site):
     assert await pool.queue() == []
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_jobs_of_an_owner_start_in_about_their_order_and_refused_ones_hold_up_none(site):
     await pool_of(site, {"gpu": 8}, quotas={"*": {"gpu": 4}})
@@ -102,6 +104,7 @@ async def test_a_refused_job_says_why_and_starts_when_the_pool_is_changed(site):
     await site.until(lambda: "x" in site.places(), 15)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_next_placer_takes_over_the_requests(site):
     pool = await pool_of(site, {"gpu": 8})
@@ -166,6 +169,7 @@ async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
     await site.until(lambda: site.places().get("6") == "absent", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "seconds"), [(1, 120), *(pytest.param(n, 900, marks=pytest.mark.long) for n in (2, 3))]
 )

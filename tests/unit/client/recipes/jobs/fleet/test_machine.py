@@ -65,6 +65,7 @@ async def test_small_jobs_fill_a_machine_before_they_begin_the_next(site):
     assert sorted(site.places().values()) == ["a"] * 8 + ["b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["q", "other"])
 def test_a_large_job_does_not_starve(monkeypatch, queue):
     @in_virtual_time
@@ -104,6 +105,7 @@ async def test_a_job_for_several_machines_gets_ranks_and_addresses(site):
     assert await site.kv.get_prefix("q/raftkv.fleet/r/") == []
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_for_several_machines_in_two_queues_do_not_wait_for_each_other(site):
     await with_machines(site, "a", "b", "c", queues=["q", "other"])
@@ -152,6 +154,7 @@ async def test_a_cancelled_job_is_interrupted_and_its_room_is_used_again(site):
     assert site.runs[0].interruption.is_lost
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_jobs_are_placed_and_run_again_after_the_placer_has_failed(site):
     await with_machines(site, "a", ttl=30)
@@ -164,6 +167,7 @@ async def test_jobs_are_placed_and_run_again_after_the_placer_has_failed(site):
     await site.until(lambda: "1" in site.places(), 35)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [3, 20, 140])
 def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
     @in_virtual_time
@@ -183,6 +187,7 @@ def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
     scenario(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["", "p"])
 def test_a_full_cluster_is_named_as_the_reason_and_ended_jobs_free_their_room(monkeypatch, pool):
     @in_virtual_time
@@ -228,6 +233,7 @@ async def test_stop_waits_for_the_running_jobs_and_leaves_nothing_behind(site):
     assert await site.kv.get_prefix("q/raftkv.fleet/") == []
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
     await site.jobs.submit_all([job("1", 20)])
@@ -236,6 +242,7 @@ async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
     assert 25 <= site.world.now - began < 27
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
     await with_machines(site, "a", resources={"cpu": 1})
@@ -245,6 +252,7 @@ async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
     assert [run.id for run in site.runs] == ["1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_timeout", [1, 30, 60])
 @pytest.mark.parametrize("seconds", [3, 8, 20, 45, 59, 140])
 def test_an_outage_does_not_end_an_idle_machine_while_jobs_are_queued(monkeypatch, seconds, idle_timeout):
@@ -262,6 +270,7 @@ def test_an_outage_does_not_end_an_idle_machine_while_jobs_are_queued(monkeypatc
     scenario(monkeypatch)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_idle_machines_write_nothing(site):
     await with_machines(site, "a", "b", "c")

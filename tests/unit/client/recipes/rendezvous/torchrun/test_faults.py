@@ -32,6 +32,7 @@ def past_the_first_request(scenario):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False], ids=["coordinator", "other"])
 @pytest.mark.parametrize(
     "fault", [one if one == QUICK else pytest.param(one, marks=pytest.mark.long) for one in ALL], ids=str

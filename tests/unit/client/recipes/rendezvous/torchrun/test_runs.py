@@ -80,6 +80,7 @@ async def test_idle_agents_have_no_request_that_waits(world):
     assert await job.group_of(a, b, seconds=0) == 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_works_longer_than_the_others_wait_goes_on(world):
     job, a, b = await running(world, (1, 2), "ab")
@@ -91,6 +92,7 @@ async def test_a_node_that_works_longer_than_the_others_wait_goes_on(world):
     assert (await job.shown()).cause == "all nodes have finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", OUTAGES_S)
 @pytest.mark.parametrize("away", ["cluster", "hosts"])
 @scenario
@@ -270,6 +272,7 @@ async def test_a_round_waits_for_workers_that_are_slow_to_stop(world, later_s):
     assert await job.group_of(a, b, c) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_virtual_time", range(20), indirect=True)
 @scenario
 async def test_a_node_that_waits_says_for_whom_and_so_does_its_timeout(world):

@@ -1,0 +1,48 @@
+# Benchmarks and their environments. bench/README.md says what each one measures.
+
+##@ Benchmarks
+
+bench-torchft: $(TORCH)/.installed $(TORCHFT)/.installed ## torchft's rate while something fails every 30 s; 20 minutes
+	$(TORCH_PYTEST) -raP tests/pytorch/torchft_rate.py
+
+bench: $(DEV) ## raftkv against etcd on this machine; prints a table after some minutes
+	$(BIN)/python bench/compare.py
+
+bench-jobs: $(DEV) $(VENV)/peers/.installed ## jobs beside pgqueuer and procrastinate (FLAGS=--short); ten minutes
+	@tools/install_packages.sh postgresql
+	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
+
+bench-locks: $(DEV) $(VENV)/peers/.installed ## locks beside etcd and ZooKeeper (FLAGS=--rounds=2); three minutes
+	@tools/install_packages.sh zookeeper
+	$(BIN)/python bench/locks.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
+
+# Compiled with the optimizations of C, unlike the build for the tests. BASE is compiled once.
+BENCH := $(VENV)/bench
+BASE ?= 4482de43
+ON_BENCH := PYTHONPATH="$(CURDIR)/$(BENCH)/checkout" $(BIN)/python
+bench-all: bench-setup ## the main ratios, compiled, in one table (BASE=COMMIT FLAGS=--short); fifteen minutes
+	$(ON_BENCH) bench/summary.py --peers-python $(VENV)/peers/bin/python --old $(BENCH)/$(BASE) $(FLAGS)
+
+bench-setup: $(BENCH)/checkout/.installed $(BENCH)/$(BASE)/.installed $(VENV)/peers/.installed
+	@tools/install_packages.sh postgresql zookeeper
+
+bench-jobs-scale: $(DEV) ## jobs with 1,000 and with a million kept ones (FLAGS=--kept=100000); five minutes
+	$(BIN)/python bench/jobs_at_scale.py $(FLAGS)
+
+$(VENV)/peers/.installed: $(DEV) tools/bench.mk
+	$(BIN)/python -m venv $(VENV)/peers
+	$(VENV)/peers/bin/pip install $(PIP_OPTIONS) pgqueuer==1.6.0 asyncpg procrastinate==3.10.0 'psycopg[binary,pool]' uvloop \
+		kazoo==2.11.0
+	@touch $@
+
+COMPILE_INTO := RAFTKV_COMPILE=1 $(BIN)/pip install $(PIP_OPTIONS) --no-deps --no-build-isolation --target
+$(BENCH)/checkout/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
+	@rm -rf $(@D)
+	$(COMPILE_INTO) $(@D) .
+	@touch $@
+
+$(BENCH)/$(BASE)/.installed: | $(DEV)
+	@rm -rf $(@D) $(@D).source && mkdir -p $(@D).source
+	git archive $(BASE) | tar -x -C $(@D).source
+	$(COMPILE_INTO) $(@D) $(@D).source
+	@rm -rf $(@D).source && touch $@

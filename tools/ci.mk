@@ -1,0 +1,85 @@
+# The parts of `make test-all`. Tests are selected by the markers of their suites: tests/suites.py.
+
+PARALLEL := -n 3 --dist loadfile
+# Tests of clients and of real processes wait more than they compute.
+CLIENTS := -n 4 --dist worksteal
+PROCESSES := -n 6 --dist loadfile
+IN_MEMORY := (quick or slow_units or simulations) and not integration and not long
+
+##@ Parts of test-all
+
+check: lint test ## before a commit
+
+# What only computes runs beside what mostly waits, with a lower priority.
+test-rest: ## `test-all` without `test`
+	@$(MAKE) --jobs setup check-style test-packages newest torch promtool
+	@$(MAKE) --jobs test-in-foreground test-in-background
+	@$(MAKE) compiled-main-job
+
+test-in-foreground:
+	@$(MAKE) --jobs --output-sync test-slow-units test-interpreter
+	@$(MAKE) test-processes
+test-in-background:
+	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units check-types docs
+
+check-style: $(DEV)
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	PYTHONPATH=jepsen-like $(BIN)/lint-imports
+check-types: $(DEV)
+	$(BIN)/mypy
+
+test-slow-units: $(DEV) ## the tests of single modules that are too slow for `test`
+	$(PYTEST) $(PARALLEL) -m "slow_units and not long"
+
+test-simulator: $(DEV) ## the simulator's fixed seeds, slow properties, and random requests to raftkv and etcd
+	$(PYTEST) -m "simulations and not long"
+
+test-processes: $(DEV) test-packages promtool ## real members under faults, earlier releases, and PyTorch
+	$(PYTEST) $(PROCESSES) -m "processes and not long"
+	@$(MAKE) --jobs --output-sync test-old-data test-torch-then-timed
+test-old-data:
+	$(PYTEST) -m old_data
+test-torch-then-timed:
+	@$(MAKE) test-torch ONLY="not long"
+	$(PYTEST) -n 2 --dist loadfile -m "timed and not long"
+
+# What a signal handler can interrupt, what a stack frame holds and what an annotation means change with the interpreter.
+ON_NEWEST := interpreter or recipes
+test-interpreter:
+	@$(MAKE) test-newest ON_NEWEST=interpreter
+test-newest: newest ## the client's tests and the main job on Python 3.14 (NEWEST=python3.13 for another)
+	@if test -x $(OTHER)/bin/pytest; then $(MAKE) test-other; \
+	elif test -x $(BIN)/$(notdir $(NEWEST)); then echo "$(NEWEST) runs all other tests, too"; \
+	else echo "no $(NEWEST) here or on conda-forge: only $$($(BIN)/python -V) is tested"; fi
+
+test-other:
+	@echo "the client's tests and the main job on $$($(OTHER)/bin/python -VV)"
+	$(OTHER)/bin/pytest -q $(CLIENTS) -m "($(ON_NEWEST)) and not long" tests/unit
+	$(OTHER)/bin/python examples/main_job.py
+
+ONLY ?=
+test-torch: torch network-tools ## PyTorch on a real cluster: store, torchrun, torchft
+	@$(MAKE) torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
+
+# The tests of eight replicas keep two cores busy, and would starve the others. So they run after them.
+TORCH_PYTEST := PYTHONPATH="$(CURDIR)/$(TORCH)" $(PYTEST) -rfEs -o faulthandler_timeout=1500
+OF_TORCH := pytorch$(if $(ONLY), and $(ONLY))
+torch-files:
+	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),$(PARALLEL)) --no-loadscope-reorder \
+		-m "$(OF_TORCH) and not crowd"
+torch-replicas:
+	$(TORCH_PYTEST) -n 2 -m "$(OF_TORCH) and crowd"
+
+# The modules of this build are found before those of the checkout.
+ON_COMPILED := $(PYTEST) -o pythonpath="$(COMPILED) . jepsen-like examples"
+compiled-units compiled-main-job test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
+check-compiled: compiled-units compiled-main-job
+compiled-units: compiled
+	@cd / && "$(CURDIR)/$(BIN)/python" -c "from raftkv.server.member.build import BUILD; print('tests of the build:', BUILD)"
+	$(ON_COMPILED) -m "compiled and not integration and not long" $(addprefix tests/,sim unit/server properties compatibility)
+compiled-main-job: compiled
+	$(BIN)/python examples/main_job.py
+
+coverage: $(DEV) ## which lines the tests without real processes reach, also as pages in build/coverage
+	$(PYTEST) $(PARALLEL) -m "$(IN_MEMORY)" --cov --cov-report=term --cov-report=html

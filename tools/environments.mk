@@ -1,0 +1,72 @@
+# What tests and benchmarks need besides the virtual environment: system packages, other Pythons, and other builds.
+
+test-packages:
+	@tools/install_packages.sh network browser
+
+network-tools:
+	@tools/install_packages.sh network
+
+browser:
+	@tools/install_packages.sh browser
+
+promtool: $(DEV)
+	@tools/install_packages.sh promtool
+
+NEWEST ?= python3.14
+OTHER := $(VENV)/$(notdir $(NEWEST))
+newest: $(DEV)
+	@tools/other_python.sh $(NEWEST)
+
+# torch is a gigabyte on disk that nothing else needs: it stays beside the virtual environment's own packages.
+TORCH := $(VENV)/torch
+TORCHFT := $(VENV)/torchft
+torch: $(TORCH)/.installed $(TORCHFT)/.installed
+
+# This needs only pip, so it runs beside the installation of the rest.
+$(TORCH)/.unpacked: | $(BIN)/pip
+	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	@touch $@
+
+# Most of its modules are never imported, so only the others are compiled.
+$(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
+	@PYTHONPATH=$(TORCH) nice $(BIN)/python -c "import torch.distributed.run"
+	@touch $@
+
+# With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
+INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --upgrade --target $(TORCHFT)
+$(TORCHFT)/.installed: | $(BIN)/pip
+	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
+	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
+	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
+	@touch $@
+
+COMPILED := $(VENV)/compiled
+compiled: $(COMPILED)/.installed
+
+# Built from nothing after each change, without the optimizations of C, which take twice as long. Without a compiler, the
+# same tests run on the plain build.
+$(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
+	@rm -rf $(COMPILED) && mkdir $(COMPILED)
+	@if cc --version >/dev/null 2>&1; then RAFTKV_COMPILE=1 RAFTKV_COMPILE_LEVEL=0 \
+		nice $(BIN)/pip install $(PIP_OPTIONS) --no-deps --no-build-isolation --target $(COMPILED) .; \
+	else echo "no C compiler (cc) here: the tests of the compiled build run on the plain one"; fi
+	@touch $@
+
+##@ Build
+
+blocking-client: $(DEV) ## the blocking client, from the asyncio client
+	$(BIN)/python tools/generate_blocking.py
+
+etcd-stubs: $(DEV) ## etcd's messages, from the .proto files
+	$(BIN)/python tools/generate_etcd_stubs.py
+
+versions: ## constraints.txt, from the newest version of everything; run the tests before you commit it
+	@head -1 constraints.txt > constraints.new
+	@rm -rf $(VENV)/newest && $(PYTHON) -m venv $(VENV)/newest
+	$(VENV)/newest/bin/pip install $(PIP_OPTIONS) '.[dev]'
+	@$(VENV)/newest/bin/pip freeze --exclude raftkv >> constraints.new
+	@rm -rf $(VENV)/newest && mv constraints.new constraints.txt
+
+wheel: $(DEV) ## a compiled wheel in dist/, for this version of Python; needs a C compiler; two minutes
+	@RAFTKV_COMPILE=1 $(BIN)/pip wheel $(PIP_OPTIONS) --no-deps --no-build-isolation --wheel-dir dist .
+	@echo "for $$($(BIN)/python -V): $$(ls -t dist/raftkv-*.whl | head -1)"
