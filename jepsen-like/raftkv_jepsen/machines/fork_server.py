@@ -26,6 +26,7 @@ from raftkv.common.queued_output import drain_output
 PROGRAM = (sys.executable, "-m", "raftkv_cli")
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
+SYS_PIDFD_OPEN = 434
 IMPORTED_BY_DAEMONS = (
     "raftkv.server.main",
     "raftkv_cli.commands.serve",
@@ -39,6 +40,14 @@ IMPORTED_BY_DAEMONS = (
 READ_AT_START = ("LD_", "PYTHON", "MALLOC_", "FAKETIME")
 
 
+def _open_pidfd(pid: int) -> int:
+    """Like os.pidfd_open, which conda's builds of Python lack. Raises OSError."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"pidfd_open of process {pid}")
+    return descriptor
+
+
 class ForkedProcess:
     """A child of the fork server, with the methods of subprocess.Popen that the harness uses."""
 
@@ -46,7 +55,7 @@ class ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._server = server
-        self._descriptor = os.pidfd_open(pid)  # readable once the process has ended
+        self._descriptor = _open_pidfd(pid)  # readable once the process has ended
 
     def poll(self) -> int | None:
         """The exit code; None while it runs."""
@@ -74,7 +83,7 @@ class ForkedProcess:
     def send_signal(self, signal_number: int) -> None:
         """Ignored when the process has ended."""
         if self.poll() is None:
-            signal.pidfd_send_signal(self._descriptor, signal_number)
+            os.kill(self.pid, signal_number)  # the id is not used again before `poll` has reaped the process
 
 
 class ForkServer:

@@ -78,7 +78,9 @@ def _is_covered(host: str, port: int, servers: Sequence[asyncio.Server]) -> bool
 def _with_repair(error: OSError | UnicodeError) -> str:
     if isinstance(error, socket.gaierror | UnicodeError):
         return f"the name cannot be resolved ({error}); correct it, or use an IP address"
-    return f"{os.strerror(error.errno).lower()}; {_REPAIRS[error.errno]}" if error.errno in _REPAIRS else str(error)
+    # Newer versions of asyncio skip addresses that this machine does not have, then raise an error without a number.
+    number = error.errno or errno.EADDRNOTAVAIL
+    return f"{os.strerror(number).lower()}; {_REPAIRS[number]}" if number in _REPAIRS else str(error)
 
 
 def bind_all_addresses(host: str, port: int) -> socket.socket | None:
