@@ -3,7 +3,7 @@
 PYTHON ?= $(shell tools/choose_python.sh)
 VENV := .venv
 BIN := $(VENV)/bin
-PIP_OPTIONS := --quiet --disable-pip-version-check
+PIP_OPTIONS := -qq --disable-pip-version-check
 PYTEST := $(BIN)/pytest -q
 # The environment grows with what is asked of it. Each of these files says that an extra of pyproject.toml is installed.
 SERVER := $(VENV)/.extra-server
