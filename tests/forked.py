@@ -7,22 +7,22 @@ import signal
 CHILD_S_MAX = 60
 
 
-def fork():
-    """As os.fork. The child ends by itself if it hangs."""
-    child = os.fork()
+def fork(make_copy=os.fork):
+    """As os.fork, or as another function like it. The child ends by itself if it hangs."""
+    child = make_copy()
     if child == 0:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(CHILD_S_MAX)
     return child
 
 
-def start(work):
+def start(work, make_copy=os.fork):
     """Call `work` in a forked child.
 
     Returns a function that waits for its result; what `work` raises fails the test.
     """
     reader, writer = os.pipe()
-    child = fork()
+    child = fork(make_copy)
     if child == 0:
         try:
             outcome = (True, work())
@@ -47,6 +47,6 @@ def start(work):
     return result
 
 
-def in_child(work):
+def in_child(work, make_copy=os.fork):
     """What `work` returns in a forked child."""
-    return start(work)()
+    return start(work, make_copy)()

@@ -133,7 +133,11 @@ class AsyncKeptLease:
         try:
             if reused and reused.valid_until - sent_at > REUSE_TTL_SHARE_MIN * reused.ttl_s:
                 ttl, renewed_at = reused.ttl_s, reused.valid_until - reused.ttl_s
+            elif reused and (ttl := await self._renew(lease_id)):
+                renewed_at = sent_at
             else:
+                if reused:  # all processes that are restored from one memory snapshot would grant this id again
+                    lease_id = self._draw_id()
                 ttl, renewed_at = await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
             # The old Renewal refers to its holder. Keeping it would keep every earlier holder of the lease in memory.
@@ -169,7 +173,8 @@ class AsyncKeptLease:
         """
         self._client._check_loop()
         # The fork generation is part of the key, so that a forked child does not reuse its parent's leases.
-        by_kind, kind = self._client._idle_leases, (fork.generation, self._ttl, name)
+        # Making `lost` has just noticed any fork.
+        by_kind, kind = self._client._idle_leases, (fork.noticed, self._ttl, name)
         self._idle = by_kind.get(kind)
         if self._idle is None and self._ttl <= IDLE_TTL_S_MAX:
             # The first hold only registers the name, so that a lock that is taken once leaves no idle lease behind.
@@ -186,18 +191,21 @@ class AsyncKeptLease:
 
     async def _grant(self, lease_id: int) -> float:
         """Grant the lease, or renew it if it exists. Returns its TTL in seconds."""
-        # A reused lease usually exists, and so does a shared lease for every client but the first.
-        may_exist = bool(self._shared_id or self._reused)
+        may_exist = bool(self._shared_id)  # a shared lease exists for every client but the first
         while True:
-            if may_exist:
-                try:
-                    return await self._client.lease_keep_alive_once(lease_id, timeout=self._timeout)
-                except LeaseNotFound:
-                    pass
+            if may_exist and (ttl := await self._renew(lease_id)):
+                return ttl
             try:
                 return (await self._grant_new(lease_id)).ttl
             except LeaseExists:
                 may_exist = True  # granted by another client, or by an attempt that was not answered
+
+    async def _renew(self, lease_id: int) -> float:
+        """Renew the lease. Returns its TTL in seconds, or 0 if it does not exist."""
+        try:
+            return await self._client.lease_keep_alive_once(lease_id, timeout=self._timeout)
+        except LeaseNotFound:
+            return 0.0
 
     async def _grant_new(self, lease_id: int) -> GrantedLease:
         """Grant the lease. If the cluster is short of leases, the lease of a hold is requested from the reserve."""

@@ -131,10 +131,10 @@ class Client(BaseClient):
 
         with self._background_lock():
             self._kv_engine.bind()  # raises ClientClosed
-            if fork.generation not in self._backgrounds:
+            if fork.generation() not in self._backgrounds:
                 # The lock does not exclude other greenlets of this thread, hence `setdefault`.
-                self._backgrounds.setdefault(fork.generation, Background(self))
-        return self._backgrounds[fork.generation].start(call)
+                self._backgrounds.setdefault(fork.generation(), Background(self))
+        return self._backgrounds[fork.generation()].start(call)
 
     def close(self) -> None:
         """Release what the client still holds, such as locks and leases, and close all connections.
@@ -148,7 +148,7 @@ class Client(BaseClient):
             return
         # Take the lock, because `start` in another thread may just have found the client open.
         with self._background_lock():
-            background = self._backgrounds.get(fork.generation)
+            background = self._backgrounds.get(fork.generation())
         if background is not None:
             background.close()
 
@@ -159,4 +159,4 @@ class Client(BaseClient):
         return {name: getattr(self, name) for name in replaced if callable(getattr(Client, name))}
 
     def _background_lock(self) -> SignalSafeLock:
-        return self._background_locks.setdefault(fork.generation, SignalSafeLock())
+        return self._background_locks.setdefault(fork.generation(), SignalSafeLock())

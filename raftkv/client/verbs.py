@@ -535,7 +535,7 @@ class AsyncVerbs(AsyncWrites):
 
         # If the client is closed or in the wrong event loop, raise now instead of after waiting for the lane.
         self._kv_engine.bind()
-        return self._lanes.setdefault(fork.generation, AsyncLanes(self._kv_engine.new_session)).of(prefix)
+        return self._lanes.setdefault(fork.generation(), AsyncLanes(self._kv_engine.new_session)).of(prefix)
 
     @property
     def _was_reached(self) -> bool:
@@ -555,7 +555,7 @@ class AsyncVerbs(AsyncWrites):
         """The idle leases of this process, for `close` to revoke."""
         # Copy the items, because other threads may change the dict.
         by_kind = [*self._idle_leases.items()]
-        return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation for each in idle]
+        return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation() for each in idle]
 
     # Reads.
 

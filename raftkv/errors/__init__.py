@@ -103,7 +103,7 @@ class SessionExpired(RaftKVError):
     it.
 
     The cluster forgets a client that was cut off for too long, ten minutes by default. The client stays usable, with a
-    new session. If the write was sent only once, `may_have_happened` is False.
+    new session.
     """
 
     code = "session_expired"
@@ -113,7 +113,8 @@ class SessionExpired(RaftKVError):
 class SessionWindow(RaftKVError):
     """The sequence number of the write is outside the session's window, so its answer is not kept.
 
-    Keep fewer writes in flight per session, and read the key before you repeat the write.
+    Another process that was restored from the same memory snapshot has used the session. Read the key before you repeat
+    the write.
     """
 
     code = "session_window"

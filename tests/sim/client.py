@@ -23,7 +23,7 @@ from raftkv.client.sansio.retry import (
     default_attempt_timeout_s,
     window_full_error,
 )
-from raftkv.client.sansio.session import ClientSession, ClientSessions
+from raftkv.client.sansio.session import ENDS_SESSION, ClientSession, ClientSessions
 from raftkv.errors import ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.protocol import FORWARD, PING
@@ -365,7 +365,7 @@ class SimClient:
         self._after()
 
     def _on_refused(self, call: Call, error: RaftKVError, now: float) -> None:
-        if error.code == "session_expired" and call.session is not None:
+        if error.code in ENDS_SESSION and call.session is not None:
             self._sessions.expire(call.session)
             self._retire_all()
         self._execute(call, _retry_of(call).on_refused(now, error), now)

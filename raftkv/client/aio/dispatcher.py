@@ -10,6 +10,7 @@ retry.py.
 import asyncio
 from _thread import get_ident
 from collections import deque
+from os import getpid
 from typing import Any, Awaitable, Coroutine, Final, Protocol
 
 from raftkv.client.aio.connection import AsyncCall, Connection
@@ -19,7 +20,7 @@ from raftkv.client.aio.links import Link
 from raftkv.client.options import (
     Options,
 )
-from raftkv.client.process.fork import after_fork
+from raftkv.client.process import fork
 from raftkv.client.sansio import tracing
 from raftkv.client.sansio.denial import with_subject
 from raftkv.client.sansio.endpoints import ClusterView
@@ -39,7 +40,7 @@ from raftkv.client.sansio.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.sansio.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import Answer, Command
 
@@ -71,7 +72,7 @@ class AsyncNativeDispatcher:
         self._thread_id = get_ident()
         self._is_running = self.loop.is_running
         self._options = options
-        self._sessions = ClientSessions(draw_session_id, window=window) if options.session else None
+        self._sessions = ClientSessions(draw_session_id, window=window, skips=True) if options.session else None
         self._time = self.loop.time
         self._create_future = self.loop.create_future
         self._links: dict[str, Link] = {}
@@ -87,7 +88,7 @@ class AsyncNativeDispatcher:
         self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
         self._idle_s = options.idle_s
         self._closed = False
-        after_fork.add(self)
+        fork.register(self)
 
     # New calls.
 
@@ -98,8 +99,8 @@ class AsyncNativeDispatcher:
 
         Raises InvalidRequest in another event loop than the client's.
         """
-        # These two checks are cheaper than asking for the running loop, which takes a system call.
-        if get_ident() != self._thread_id or not self._is_running():
+        # These checks are cheaper than a call of `check_loop`.
+        if get_ident() != self._thread_id or not self._is_running() or getpid() != fork.process_id:
             check_loop(self.home)
         now = self._time()
         if timeout_s is None:
@@ -414,8 +415,9 @@ class AsyncNativeDispatcher:
         now = self._time()
         for call, answer in failed:
             error = with_subject(failure_of(answer), call.command, self._options.user)
-            if error.code == "session_expired" and self._sessions is not None and call.session is not None:
-                self._sessions.expire(call.session)
+            session = call.session
+            if error.code in ENDS_SESSION and self._sessions is not None and session is not None and not session.gone:
+                self._sessions.expire(session)
                 self._retire_links()
             retry = self._retry_of(call, link)
             stale = self._options.login is not None and error.code in STALE_LOGINS

@@ -8,6 +8,7 @@ import os
 from asyncio import _get_running_loop
 from typing import Final
 
+from raftkv.client.process import fork
 from raftkv.errors import InvalidRequest
 
 running_loop: Final = _get_running_loop
@@ -30,6 +31,8 @@ def require_loop() -> asyncio.AbstractEventLoop:
 
 def check_loop(home: object, what: str = "this client") -> None:
     """Raise InvalidRequest unless this code runs in the event loop `home`."""
+    if fork.notice():
+        home = PARENT_LOOP  # the caller has read its attribute before that was changed
     running = running_loop()
     if running is home:
         return
@@ -43,6 +46,8 @@ def check_loop(home: object, what: str = "this client") -> None:
 
 def is_over(home: object) -> bool:
     """Whether the event loop is closed or belongs to the parent process, so that no cleanup can run in it."""
+    if fork.notice():
+        return True
     return not isinstance(home, asyncio.AbstractEventLoop) or home.is_closed() or running_loop() is None
 
 

@@ -49,13 +49,13 @@ class Event(asyncio.Event):
 
     def adopt(self) -> None:
         """Make this process and the running event loop the owner."""
-        self._generation = fork.generation
+        self._generation = fork.generation()
         self._home = running_loop()
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process is a forked child of the owner."""
-        return fork.generation != self._generation
+        return fork.generation() != self._generation
 
     def check_owner(self, what: str) -> None:
         """Raise NotHeld in a forked child, and InvalidRequest in another event loop.

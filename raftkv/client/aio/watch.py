@@ -16,7 +16,7 @@ from typing import Any, AsyncIterator, Final
 from raftkv.client.aio.connection import MemberConnection
 from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over
 from raftkv.client.options import Options
-from raftkv.client.process.fork import after_fork
+from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import ClusterView
@@ -98,6 +98,7 @@ class AsyncWatch:
         await self.close()
 
     def __del__(self) -> None:
+        fork.notice()
         feed = getattr(self, "_feed", None)  # __init__ may have failed
         if feed is None or feed.began is None or feed.closed or self._owner.home is PARENT_LOOP:
             return
@@ -354,7 +355,7 @@ class AsyncWatches(Watches):
         self._watches: dict[Feed, None] = {}
         self._connection: _WatchConnection | None = None
         self._task: asyncio.Task[None] | None = None
-        after_fork.add(self)
+        fork.register(self)
 
     def on_forked(self) -> None:
         """In a forked child: stop using the event loop and the socket, which belong to the parent."""

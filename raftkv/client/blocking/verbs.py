@@ -516,7 +516,7 @@ class Verbs(Writes):
 
         # If the client is closed or in the wrong event loop, raise now instead of after waiting for the lane.
         self._kv_engine.bind()
-        return self._lanes.setdefault(fork.generation, Lanes(self._kv_engine.new_session)).of(prefix)
+        return self._lanes.setdefault(fork.generation(), Lanes(self._kv_engine.new_session)).of(prefix)
 
     @property
     def _was_reached(self) -> bool:
@@ -536,7 +536,7 @@ class Verbs(Writes):
         """The idle leases of this process, for `close` to revoke."""
         # Copy the items, because other threads may change the dict.
         by_kind = [*self._idle_leases.items()]
-        return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation for each in idle]
+        return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation() for each in idle]
 
     # Reads.
 

@@ -29,7 +29,7 @@ from raftkv.client.etcd.writes import (
     turn_timeout_error,
 )
 from raftkv.client.options import Options
-from raftkv.client.process.fork import after_fork
+from raftkv.client.process import fork
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import LONG_READ, WRITE_WITHOUT_SESSION
@@ -70,11 +70,11 @@ class BaseEtcdDispatcher(ABC):
         Such calls of one client take turns. If they ran concurrently, all but one would conflict and have to start
         again.
         """
-        after_fork.add(self)
+        fork.register(self)
 
     @abstractmethod
     def on_forked(self) -> None:
-        """In a child of os.fork: the session and the threads of gRPC belong to the parent."""
+        """In a forked child: the session and the threads of gRPC belong to the parent."""
 
     @abstractmethod
     async def _send(self, step: Send) -> Any:

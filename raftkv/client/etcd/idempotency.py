@@ -9,6 +9,9 @@ lease if the session has ended.
 When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key
 before the next write, and never uses that key again. So an abandoned write is applied before the client's later writes
 or never, as in a raftkv session.
+
+Processes that are restored from one memory snapshot have the same keys. So each write puts a random mark into the
+value. A write that finds another mark leaves the session to the other process.
 """
 
 import os
@@ -27,11 +30,13 @@ _SESSION_TAG_SHIFT: Final = 48
 class IdempotencyKey:
     """A key that one write at a time uses, with the version that the client knows."""
 
-    __slots__ = ("key", "version")
+    __slots__ = ("key", "mark", "version")
 
     def __init__(self, key: bytes) -> None:
         self.key = key
         self.version = 0
+        self.mark = b""
+        """Tells the write that uses the key now from all others."""
 
 
 class EtcdSession:
@@ -54,9 +59,11 @@ class EtcdSession:
     def take(self) -> IdempotencyKey:
         """Take an unused idempotency key for one write."""
         try:
-            return self._free.pop()
+            taken = self._free.pop()
         except IndexError:
-            return IdempotencyKey(IDEMPOTENCY_PREFIX + b"%x/%d" % (self.lease_id, next(self._numbers)))
+            taken = IdempotencyKey(IDEMPOTENCY_PREFIX + b"%x/%d" % (self.lease_id, next(self._numbers)))
+        taken.mark = os.urandom(6).hex().encode()
+        return taken
 
     def give_back(self, idempotency_key: IdempotencyKey) -> None:
         """Make a key available again. The outcome of its write is known."""

@@ -38,7 +38,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 # Operations per nested transaction. etcd counts the nested and the outer operations against the same limit.
 NESTED_OPERATIONS_MAX = 64
 OPERATIONS_MAX: Final = 128  # etcd's default limit for the operations of a transaction
-# The value of an idempotency key records which branch was applied, or that the write was abandoned.
+# The value of an idempotency key records which branch was applied, or that the write was abandoned. Its mark follows.
 _THEN, _ELSE, _SETTLED = b"1", b"0", b""
 
 
@@ -68,7 +68,7 @@ class Changed(NamedTuple):
 
 
 class SessionGone(Exception):
-    """The session's lease has ended. Nothing was applied."""
+    """The session's lease has ended, or another process uses the session. Nothing was applied."""
 
 
 def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
@@ -99,11 +99,15 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
             return _applied(idempotency_key, request, response)
         if idempotency_key is not None:
             found = response.responses[0].response_range.kvs
-            # The version is one higher: an earlier attempt was applied, and only its answer was lost.
-            if found and found[0].version == idempotency_key.version + 1:
+            puts = found[0].version - idempotency_key.version if found else 0
+            # The key has this write's mark: an earlier attempt was applied, and only its answer was lost.
+            if puts == 1 and found[0].value[1:] == idempotency_key.mark:
                 idempotency_key.version += 1
-                succeeded = found[0].value == _THEN
+                succeeded = found[0].value.startswith(_THEN)
                 return (yield from _rebuild_answer(request, succeeded, found[0].mod_revision))
+            # A copy of this process has put the key. After several puts, an earlier attempt may be one of them.
+            if puts > 0:
+                raise _session_gone(again and puts > 1)
             # The key existed before, so it has been deleted with the session's lease.
             if idempotency_key.version and not found:
                 raise _session_gone(again)
@@ -175,7 +179,8 @@ def _put_idempotency_key(
     """
     if idempotency_key is None or session is None or not is_needed:
         return []
-    return [rpc.RequestOp(request_put=rpc.PutRequest(key=idempotency_key.key, value=value, lease=session.lease_id))]
+    put = rpc.PutRequest(key=idempotency_key.key, value=value + idempotency_key.mark, lease=session.lease_id)
+    return [rpc.RequestOp(request_put=put)]
 
 
 def _is_plain(idempotency_key: IdempotencyKey | None, request: Request) -> bool:

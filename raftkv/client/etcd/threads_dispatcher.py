@@ -14,6 +14,7 @@ from raftkv.client.etcd.retry import Send
 from raftkv.client.etcd.threads_stream import Stream
 from raftkv.client.etcd.url import EtcdTarget
 from raftkv.client.options import Options
+from raftkv.client.process import fork
 from raftkv.client.threads.dispatcher import run
 from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import Answer, Command
@@ -48,6 +49,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
 
     def _check_process(self) -> None:
         """Raise InvalidRequest in a forked child, where gRPC would hang."""
+        fork.notice()
         if self._is_inherited:
             raise InvalidRequest(
                 "this client belongs to the parent process, and gRPC's threads are not in a forked child: "
@@ -59,6 +61,7 @@ class EtcdDispatcher(BaseEtcdDispatcher):
 
         Calls of other threads end with ClientClosed. A second call does nothing, nor does one in a forked child.
         """
+        fork.notice()
         if self._closed or self._is_inherited:
             return
         run(self._end_session())

@@ -1,10 +1,16 @@
-"""Notifies parts of the client in a new child of os.fork, before any other code of the program runs there.
+"""Notices that this process is a forked child, and notifies the parts of the client that belong to the parent.
 
-The child has copies of the parent's sockets, locks, sessions and leases, but none of its other threads.
+The child has copies of the parent's sockets, locks, sessions and leases, but none of its other threads. os.fork reports
+a child at once. A fork in C, such as that of uWSGI, shows only in the process id. So everything that belongs to one
+process calls `notice` or `generation` before it is used.
+
+A restored memory snapshot keeps its process id and its threads. sansio/session.py keeps its writes apart.
 """
 
 import os
+from _thread import RLock
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
+from os import getpid
 from typing import Protocol
 
 from raftkv.errors import NotHeld
@@ -14,22 +20,48 @@ class Inherited(Protocol):
     """An object that has to be reset or disabled in a forked child."""
 
     def on_forked(self) -> None:
-        """Runs in the child, which has no other threads yet.
+        """Runs in the child, before the object is used there.
 
         It must not wait for a lock: a thread of the parent may have held it.
         """
         ...
 
 
-after_fork: WeakSet[Inherited] = WeakSet()
-"""Add an object to have its `on_forked` called in each child."""
+process_id = getpid()
+"""The process that the client's objects belong to. Hot paths compare it themselves, to save the call of `notice`."""
+noticed = 0
+"""How many forks lie between the first process and the one with `process_id`."""
+
+_registered: WeakSet[Inherited] = WeakSet()
+_locks: dict[int, RLock] = {}  # by process id, because a thread of the parent may have held the parent's lock
 
 
-generation = 0
-"""The number of forks between the first process and this one.
+def notice() -> bool:
+    """Notify the registered objects if this is a new child. Returns whether it was one."""
+    global process_id, noticed
+    if (own_id := getpid()) == process_id:
+        return False
+    # A child of uWSGI has started its threads by now. The others wait here until the first one has finished.
+    with _locks.setdefault(own_id, RLock()):
+        if process_id != own_id:
+            noticed += 1
+            for each in list(_registered):
+                each.on_forked()
+            process_id = own_id
+    return True
 
-Comparing it costs less than a system call for the process id.
-"""
+
+def generation() -> int:
+    """A number that is higher in a child than in its parent. Unlike a process id, it never comes back."""
+    if getpid() != process_id:
+        notice()
+    return noticed
+
+
+def register(inherited: Inherited) -> None:
+    """Have its `on_forked` called in each child of this process."""
+    notice()  # first, or an object that was made in a new child would count as the parent's
+    _registered.add(inherited)
 
 
 def inherited_error(what: str) -> NotHeld:
@@ -39,12 +71,13 @@ def inherited_error(what: str) -> NotHeld:
     )
 
 
-def _notify_all() -> None:
-    global generation
-    generation += 1
-    for each in list(after_fork):
-        each.on_forked()
+def _in_child() -> None:
+    """Do not wait for the first use: the child may never use the client, and must not keep its sockets open."""
+    global process_id
+    process_id = 0  # in a new namespace of process ids, the child can have the id of its parent
+    _locks.clear()
+    notice()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no forks
-    os.register_at_fork(after_in_child=_notify_all)
+    os.register_at_fork(after_in_child=_in_child)

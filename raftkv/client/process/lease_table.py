@@ -133,7 +133,7 @@ class Row:
         self._cells = cells
         self._first = first_cell
         self._lease_id = lease_id
-        self._generation = fork.generation
+        self._generation = fork.generation()
 
     def fill(self, ttl_s: float, is_shared: bool, valid_until: float, is_patient: bool = False) -> None:
         """Hand the lease to the lease process.
@@ -156,7 +156,7 @@ class Row:
         return _reported(self._cells[self._first + _REPORT], self._lease_id)
 
     def withdraw(self) -> None:
-        if self._generation == fork.generation:  # a forked child shares the memory, but the lease is its parent's
+        if self._generation == fork.generation():  # a forked child shares the memory, but the lease is its parent's
             self._cells[self._first + _ID] = 0
 
 

@@ -54,7 +54,7 @@ class _Copy:
         self._what = what
         self._factory = _factory_of(client)
         self._has_left_cluster = False
-        self.generation = fork.generation
+        self.generation = fork.generation()
         self.values: dict[bytes, bytes] = {}
         self.revision: Revision = 0
         self.readers: list[_Reader] = []
@@ -68,7 +68,7 @@ class _Copy:
     def is_current(self) -> bool:
         """Whether this copy belongs to this process, and to the cluster that its client uses now."""
         is_moved = self._has_left_cluster or self._factory is not _factory_of(self._client)
-        return self.generation == fork.generation and not is_moved
+        return self.generation == fork.generation() and not is_moved
 
     def check(self) -> None:
         """Raise the error that has stopped the updates, if there is one."""
@@ -265,13 +265,13 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
 
     def _start_at_use(self) -> _Copy:
         """Called when a use finds no current copy. The asyncio client cannot read the keys here, so it raises."""
-        if self._copies and self._copies[-1].generation != fork.generation:
+        if self._copies and self._copies[-1].generation != fork.generation():
             raise InvalidRequest(f"{self._what} are followed by the parent process: call `follow` in this one")
         raise InvalidRequest(f"{self._what} are not read yet: await it")
 
     def _own_copies(self) -> list[_Copy]:
         """The copies of this process. Those of the parent are skipped: their locks may have been held at the fork."""
-        return [each for each in self._copies if each.generation == fork.generation]
+        return [each for each in self._copies if each.generation == fork.generation()]
 
     async def _start(self) -> _Copy:
         started = _Copy(self._client, self._kv, self._prefix, self._what)
@@ -394,7 +394,7 @@ class Follow(_Following):
 
     def _start_at_use(self) -> _Copy:
         """Start a copy at the first use in a process or on a cluster. A forked child lacks the parent's thread."""
-        with self._starting.setdefault(fork.generation, SignalSafeLock()):
+        with self._starting.setdefault(fork.generation(), SignalSafeLock()):
             shown = self._current() or run(self._start())
             for each in self._own_copies():
                 # End all copies if another thread has closed the mapping. Otherwise keep an older copy only while it

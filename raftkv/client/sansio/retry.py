@@ -15,7 +15,7 @@ from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.endpoints import ClusterView, hint_of
-from raftkv.client.sansio.session import ClientSession
+from raftkv.client.sansio.session import ENDS_SESSION, ClientSession
 from raftkv.client.sansio.tracing import RetryListener
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import (
@@ -493,6 +493,13 @@ class Retry:
                 return refused
         return self._next_attempt(now) if leader is not None else self._back_off(now)
 
+    def _on_session_ended(self, now: float, error: RaftKVError) -> Decision:
+        """The session is refused. The dispatcher moves the write to a new one, unless it may have been applied."""
+        if self._kind != WRITE or self.uncertain:
+            return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
+        self._visited.discard(self._current_attempt().address)
+        return self._next_attempt(now)
+
     def _on_member_timeout(self, now: float, error: RaftKVError) -> Decision:
         """The member's own timeout passed first."""
         return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
@@ -660,6 +667,7 @@ _REACTIONS: Final[dict[str, Callable[[Retry, float, RaftKVError], Decision]]] = 
     "leadership_lost": Retry._on_leadership_lost,
     "outcome_unknown": Retry._on_leadership_lost,
     "deadline_exceeded": Retry._on_member_timeout,
+    **dict.fromkeys(ENDS_SESSION, Retry._on_session_ended),
 }
 
 

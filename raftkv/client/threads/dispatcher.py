@@ -13,13 +13,14 @@ its sequence number only while it runs (`Borrower`). Whatever it failed to give 
 
 import threading
 from _weakref import ref  # `weakref` would be one more import for the command line
+from os import getpid
 from time import monotonic, sleep
 from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 
 from raftkv.client.options import (
     Options,
 )
-from raftkv.client.process.fork import after_fork
+from raftkv.client.process import fork
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import tracing
 from raftkv.client.sansio.debug_log import debug
@@ -43,7 +44,7 @@ from raftkv.client.sansio.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.sansio.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.sansio.session import ENDS_SESSION, WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.threads.connection import (
     RECHECK_S,
     BlockingConnection,
@@ -136,10 +137,10 @@ class NativeDispatcher:
         self._connections_max = connections_max
         self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
         """The attempt timeout of calls without a `timeout`."""
-        self._sessions = ClientSessions(draw_session_id, window=window) if options.session else None
+        self._sessions = ClientSessions(draw_session_id, window=window, skips=True) if options.session else None
         self._closed = False
         self._start_process(lock or SignalSafeLock())
-        after_fork.add(self)
+        fork.register(self)
 
     def _start_process(self, lock: SignalSafeLock) -> None:
         """Create the state that belongs to one process: at the start, and again in a forked child."""
@@ -155,6 +156,8 @@ class NativeDispatcher:
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         """Run one call to its end. Raises RaftKVError."""
+        if getpid() != fork.process_id:
+            fork.notice()
         started_at = monotonic()
         if timeout_s is None and kind != LONG_READ:
             timeout_s, attempt_timeout_s = self._options.timeout_s, self._attempt_timeout_s
@@ -191,6 +194,7 @@ class NativeDispatcher:
 
     def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
         """Like `call`, but send it only to this address. `kind` is STALE_READ or LONG_READ."""
+        fork.notice()
         now = monotonic()
         check_number(timeout_s)
         timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
@@ -207,6 +211,8 @@ class NativeDispatcher:
     @property
     def lock(self) -> SignalSafeLock:
         """Held while the cluster view is read or changed, never while waiting for a socket."""
+        if getpid() != fork.process_id:
+            fork.notice()
         return self._lock
 
     def check_open(self) -> None:
@@ -216,7 +222,7 @@ class NativeDispatcher:
 
     def close(self) -> None:
         """Close all connections. Calls of other threads end with ClientClosed."""
-        with self._lock:
+        with self.lock:
             self._closed = True
             self._write_ended.notify_all()
         self._pool.close()
@@ -242,7 +248,9 @@ class NativeDispatcher:
                         writes.append(each)
                         if 0 < write.sequence < ack_below and write.session is session:
                             ack_below = write.sequence
-                self._writes, session.ack_below = writes, ack_below
+                self._writes = writes
+                if ack_below > session.ack_below:  # it is lower if `open` has just skipped a reserved number
+                    session.ack_below = ack_below
                 # Reserve the number first: a write from a signal handler that runs during `open` must not acknowledge
                 # it.
                 call.sequence = session.next_sequence
@@ -289,7 +297,11 @@ class NativeDispatcher:
                 continue
             assert type(decision) is Send, "ExtendAttempt is for an attempt under way"
             if call.session is not None and call.session.gone:
-                raise SessionExpired(may_have_happened=retry.uncertain)
+                if retry.uncertain:
+                    raise SessionExpired(may_have_happened=True)
+                call.sequence = 0
+                self._assign_sequence(call, command, call.deadline - call.started_at)
+                retry.move_to_session(call.session)
             outcome = self._attempt(call, retry, decision, command)
             if isinstance(outcome, list):
                 return outcome
@@ -422,7 +434,7 @@ class NativeDispatcher:
             retry = self._retry_of(call, connection.address, attempt_deadline)
             if is_stale_login:
                 return retry.on_stale_login(monotonic(), error)
-            if error.code == "session_expired" and self._sessions is not None and call.session is not None:
+            if error.code in ENDS_SESSION and self._sessions is not None and call.session is not None:
                 self._sessions.expire(call.session)
             return retry.on_refused(monotonic(), error)
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
         @property
         def is_of_another_process(self) -> bool:
-            """Whether this is a child of os.fork, which needs a renewer of its own."""
+            """Whether this is a forked child, which needs a renewer of its own."""
 
         def close(self) -> None:
             """Report all leases as lost, and revoke those that are not shared."""

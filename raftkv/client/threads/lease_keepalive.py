@@ -10,6 +10,7 @@ process renews the leases that the thread has not renewed in time (lease_process
 import threading
 from collections import deque
 from contextlib import suppress
+from os import getpid
 from time import monotonic
 from typing import TYPE_CHECKING, Callable, Final, Sequence
 from weakref import ref
@@ -63,12 +64,12 @@ class Event(threading.Event):
 
     def adopt(self) -> None:
         """Make this process the owner."""
-        self._generation = fork.generation
+        self._generation = fork.noticed if getpid() == fork.process_id else fork.generation()
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process is a forked child of the owner."""
-        return fork.generation != self._generation
+        return getpid() != fork.process_id or fork.noticed != self._generation
 
     def check_owner(self, what: str) -> None:
         """Raise NotHeld in a forked child. `what` names the owned object in the error message."""
@@ -76,7 +77,8 @@ class Event(threading.Event):
             raise fork.inherited_error(what)
 
     def is_set(self) -> bool:
-        is_inherited = fork.generation != self._generation  # inlined, because each lock checks this several times
+        # This is `is_inherited` without its call, because each lock checks it several times.
+        is_inherited = getpid() != fork.process_id or fork.noticed != self._generation
         if is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
             self.was_seen_set = True
             return True
@@ -136,7 +138,7 @@ class LeaseRenewer:
         self._is_paused = False
         self._is_pause_logged = False
         self._closed = False
-        self._generation = fork.generation
+        self._generation = fork.generation()
         self._process: LeaseProcess | None = None
         if options.lease_process:
             from raftkv.client.threads import lease_process
@@ -148,8 +150,8 @@ class LeaseRenewer:
 
     @property
     def is_of_another_process(self) -> bool:
-        """Whether this is a child of os.fork: the thread and the leases belong to the parent."""
-        return fork.generation != self._generation
+        """Whether this is a forked child: the thread and the leases belong to the parent."""
+        return getpid() != fork.process_id or fork.noticed != self._generation
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""

@@ -49,7 +49,7 @@ class LeaseProcess:
         self._starts_at = 0.0
         self._restart_s = RESTART_S_MIN
         self._closed = False
-        fork.after_fork.add(self)
+        fork.register(self)
 
     def add(self, renewal: Renewal) -> None:
         """Let the process renew a lease until `renewal.stop_sharing`. Only one thread at a time may call this."""

@@ -13,7 +13,7 @@ from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterator, Self
 
 from raftkv.client.options import Options
-from raftkv.client.process.fork import after_fork
+from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.debug_log import debug
@@ -98,6 +98,7 @@ class Watch(ABC):
         # open.
         with suppress(AttributeError):
             if self._closed is None:
+                fork.notice()
                 self._release()
 
     def started(self) -> None:
@@ -183,6 +184,7 @@ class Watch(ABC):
 
     def _read_until(self, done: Callable[[], bool], timeout_s: float) -> None:
         """Receive from any member until `done()` is true or the time is up. Raises the error that ended the watch."""
+        fork.notice()
         ends_at = self._now() + max(POLL_S_MIN, timeout_s)
         if not self._state.began:
             self._lost_at = self._lost_at or monotonic()
@@ -195,6 +197,7 @@ class Watch(ABC):
 
     def _end(self, error: RaftKVError, *, quietly: bool) -> None:
         """End the watch. Only the first call's error is kept. With `quietly`, the iteration ends without raising it."""
+        fork.notice()
         with self._lock:
             if self._closed is None:
                 self._closed, self._quietly = error, quietly
@@ -239,7 +242,7 @@ class NativeWatch(Watch):
         self._request_id = 0
         self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
         self._reading = False
-        after_fork.add(self)
+        fork.register(self)
 
     def on_forked(self) -> None:
         """In a forked child: close the copy of the parent's socket.

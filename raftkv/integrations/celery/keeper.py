@@ -23,7 +23,7 @@ logger = get_logger(__name__)
 
 def lease_process_of(client: "Client") -> LeaseProcess | None:
     """Return the helper process that all connections of this process share, or None if none can be started."""
-    return _lease_process(client, fork.generation)
+    return _lease_process(client, fork.generation())
 
 
 @cache

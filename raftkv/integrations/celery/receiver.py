@@ -105,7 +105,7 @@ class Receiver:
         self.lease_id = 0
         self._client = client
         self._ttl_s = ttl_s
-        self._generation = fork.generation
+        self._generation = fork.generation()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._pullers: list[Holding] = []
         self._subscriptions: dict[str, asyncio.Task[None]] = {}
@@ -123,7 +123,7 @@ class Receiver:
     @property
     def is_inherited(self) -> bool:
         """Whether this is a copy in a forked child, which must not touch what the parent holds."""
-        return self._generation != fork.generation
+        return self._generation != fork.generation()
 
     @property
     def holds_messages(self) -> bool:

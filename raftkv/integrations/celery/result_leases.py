@@ -118,5 +118,5 @@ def shared_lease(kv: raftkv.Client, prefix: bytes, ttl_s: float) -> SharedLease:
     Only keys below `prefix` may use it, because a put needs the permission to write all keys of its lease.
     """
     key = prefix + b"leases/%d" % round(1000 * ttl_s)
-    name = kv, fork.generation, key
+    name = kv, fork.generation(), key
     return _leases.get(name) or _leases.setdefault(name, SharedLease(kv, key, ttl_s))

@@ -122,7 +122,7 @@ _senders: dict[tuple[raftkv.Client, int], Sender] = {}
 
 def sender_of(kv: raftkv.Client) -> Sender:
     """The sender of this process."""
-    key = kv, fork.generation
+    key = kv, fork.generation()
     return _senders.get(key) or _senders.setdefault(key, Sender(kv))
 
 
@@ -130,7 +130,7 @@ def sender_of(kv: raftkv.Client) -> Sender:
 def flush() -> None:
     """Wait until everything that this process has published is sent."""
     for (_, generation), sender in list(_senders.items()):
-        if generation == fork.generation:
+        if generation == fork.generation():
             sender.flush()
 
 

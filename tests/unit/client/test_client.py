@@ -35,7 +35,9 @@ async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster):
         await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(100)))
     reads = [[message[2] for message in read] for read in cluster.members[0].reads]
     assert [command[0] for command in max(reads, key=len)].count(PUT) >= 99, "the first one does not wait for others"
-    assert [command for read in reads for command in read if command[0] == ACK] == [[ACK, 1, True], [ACK, 2, False]]
+    one, two = (command[1] for command in cluster.store.applied[:2])
+    acknowledgements = [command for read in reads for command in read if command[0] == ACK]
+    assert acknowledgements == [[ACK, one, True], [ACK, two, False]]
 
 
 async def test_all_calls_share_one_connection(cluster):
@@ -69,7 +71,7 @@ async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finis
     assert (await other).revision == 4
     await kv.put("k", "later")
     assert first.connections_seen == 1
-    assert first.notices[-1] == [ACK, 4, False], "its sequence was acknowledged with the others"
+    assert first.notices[-1] == [ACK, first.requests[-1][1], False], "its sequence was acknowledged with the others"
 
 
 async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster):
@@ -82,7 +84,7 @@ async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster):
         await kv.put("k", "1")
         await kv.put("k", "2")
         assert [command[3] for command in cluster.store.applied] == [b"1", b"2"]
-        assert cluster.members[0].notices[-1][1] == 3
+        assert cluster.members[0].notices[-1][1] == cluster.store.applied[-1][1]
 
 
 async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connected, cluster, first):

@@ -98,8 +98,9 @@ async def test_answers_are_acknowledged_and_forgotten(kv, cluster):
     for number in range(20):
         await kv.put("k", str(number))
     (session,) = cluster.store.sessions.values()
-    assert session.ack_below == 20
-    assert list(session.answers) == [20]
+    last = cluster.store.applied[19][1]
+    assert session.ack_below == last
+    assert list(session.answers) == [last]
 
 
 async def test_the_session_registers_until_its_first_answer_and_never_again(kv, cluster):

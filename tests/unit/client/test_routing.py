@@ -345,14 +345,14 @@ async def test_a_request_that_is_too_large_is_not_sent(kv, cluster):
 # Sessions that are gone.
 
 
-async def test_an_unknown_session_ends_the_write_and_the_next_one_has_a_new_session(kv, cluster):
+async def test_a_write_that_was_sent_once_to_an_unknown_session_moves_to_a_new_one(kv, cluster):
+    """That is the first write after a memory snapshot, in which the clock has stood still."""
     await kv.put("k", "1")
     cluster.call(cluster.store.sessions.clear)
-    with pytest.raises(SessionExpired) as raised:
-        await kv.put("k", "2")
-    assert raised.value.may_have_happened is False, "it was sent once and refused"
-    assert (await kv.put("k", "3")).revision == 3
-    assert [command[3] for command in cluster.store.applied] == [b"1", b"3"]
+    assert (await kv.put("k", "2")).revision == 3
+    assert (await kv.put("k", "3")).revision == 4
+    assert [command[3] for command in cluster.store.applied] == [b"1", b"2", b"3"]
+    assert len(cluster.store.sessions) == 1
 
 
 async def test_an_unknown_session_on_a_retry_makes_the_outcome_unknown(cluster, open_client):

@@ -2,6 +2,7 @@
 a time.
 """
 
+from copy import copy, deepcopy
 from typing import Any
 
 import pytest
@@ -376,3 +377,26 @@ def test_a_restored_answer_has_no_key_that_an_earlier_operation_has_deleted() ->
     call = client.begin([TXN, 0, [], [requests.put("z/4", "x"), deletes[1]], []])
     lose_answer_once(client, call)
     assert isinstance(finish(client, call), AnswerDropped)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.parametrize("writes_of_the_original", [1, 3])
+def test_a_restored_snapshot_takes_no_write_of_the_original_for_its_own(writes_of_the_original, is_repeated) -> None:
+    original = quiet()
+    original.run(requests.put(b"before", b"x"))
+    restored = PaperClient(original.etcd)
+    session = restored.sessions.current = copy(original.sessions.current)
+    session._free, session._doubtful = deepcopy(session._free), {}
+    for _ in range(writes_of_the_original):
+        original.run(requests.put(b"a", b"1"))
+    call = restored.begin(requests.put(b"b", b"2"))
+    if is_repeated:
+        lose_answer_once(restored, call)
+    while not restored.advance(call):
+        pass
+    if is_repeated and writes_of_the_original > 1:
+        assert isinstance(call.outcome, SessionExpired) and call.outcome.may_have_happened
+        restored.run(requests.put(b"b", b"2"))
+    else:
+        assert call.outcome[0] == OK
+    assert value_of(original.etcd, b"b") == b"2"

@@ -125,7 +125,7 @@ async def test_a_client_waits_for_itself_with_another_lease(kv, make, idle):
 
 
 async def test_a_forked_child_leaves_the_lease_to_its_parent(kv, make, idle, monkeypatch):
-    monkeypatch.setattr(fork, "generation", fork.generation + 1)
+    monkeypatch.setattr(fork, "noticed", fork.generation() + 1)
     async with make("x") as held:
         assert await lease_of(kv, held) != idle
 

@@ -61,6 +61,7 @@ def sent_to(decision: Any) -> str:
 
 # What each refusal leads to. The call runs against the leader A; None as may_have_happened is the class's own.
 ELSEWHERE, LATER, RAISED, UNKNOWN, SAME = "elsewhere", "later", "raised", "unknown", "same, later"
+MOVED = "same, at once, in a new session"
 TABLE = [
     # code, may_have_happened, read, write, bare write
     ("not_leader", None, LATER, LATER, LATER),
@@ -74,6 +75,8 @@ TABLE = [
     ("deadline_exceeded", False, ELSEWHERE, ELSEWHERE, ELSEWHERE),
     ("deadline_exceeded", True, ELSEWHERE, ELSEWHERE, UNKNOWN),
     ("unreachable", None, ELSEWHERE, ELSEWHERE, ELSEWHERE),
+    ("session_expired", None, RAISED, MOVED, RAISED),
+    ("session_window", None, RAISED, MOVED, RAISED),
 ]
 TABLE += [
     (code, None, RAISED, RAISED, RAISED) for code in sorted(errors.all_codes().keys() - {row[0] for row in TABLE})
@@ -102,13 +105,15 @@ def check_refusal(kind: str, code: str, happened: bool | None, expected: str) ->
         assert type(decision.error) is errors.OutcomeUnknown
         assert decision.error.may_have_happened is True
         assert A in decision.error.message
+    elif expected == MOVED:
+        assert sent_to(decision) == A
     elif expected == ELSEWHERE:
         assert sent_to(decision) in (B, C)
     else:
         assert decision == Wait(pytest.approx(100.23)), "10 to 50 ms: half-way at a draw of 0.5"
         following = sent_to(call.on_wait_over(100.23))
         assert (following == A) == (expected == SAME)
-    assert call.uncertain == (kind != "read" and expected != RAISED and bool(error.may_have_happened))
+    assert call.uncertain == (kind != "read" and expected not in (RAISED, MOVED) and bool(error.may_have_happened))
 
 
 @pytest.mark.parametrize("kind", list(KINDS))
