@@ -4,6 +4,7 @@ from typing import Final, Sequence
 
 from raftkv_jepsen.nemesis import (
     clocks,
+    copies,
     crashes,
     damage,
     disks,
@@ -25,6 +26,7 @@ KINDS: Final[tuple[Kind, ...]] = (
     *disks.KINDS,
     *damage.KINDS,
     *crashes.KINDS,
+    *copies.KINDS,
 )
 GROUPS: Final = tuple(dict.fromkeys(kind.group for kind in KINDS))
 DISK_GROUPS: Final = frozenset({"disk", "power"})
