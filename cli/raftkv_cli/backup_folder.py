@@ -53,8 +53,7 @@ def delete_expired(
     """
     kept: dict[Path, str] = {}
     by_cluster: dict[int, dict[Path, BackupInfo]] = {}
-    # With a retention of -inf every backup counts as expired, so this selects all other backups, newest first.
-    others = [file for file in sorted(new.parent.iterdir(), reverse=True) if file != new and _is_expired(file, -inf)]
+    others = [file for file in _backups(new.parent) if file != new]
     for file in reversed(others[max(newest - 1, 0) :]):
         if _is_expired(file, keep_seconds):
             try:
@@ -75,6 +74,26 @@ def delete_expired(
                 file.unlink(missing_ok=True)
                 on_deleted(file)
     return kept
+
+
+def make_room(folder: Path, keep_seconds: float, on_deleted: Callable[[Path], object], newest: int = 0) -> None:
+    """Deletes expired backups before a new one is saved. The newest intact backup takes the place of the new one.
+
+    So that one stays, however old it is, and nothing is deleted if no backup is intact. Raises as `delete_expired`.
+    """
+    for file in _backups(folder):
+        try:
+            info = inspect(str(file))
+        except (RaftKVError, OSError):
+            continue
+        delete_expired(file, info.cluster_id, info.revision, keep_seconds, on_deleted, newest)
+        return
+
+
+def _backups(folder: Path) -> list[Path]:
+    """The files whose names match FILE_NAME, newest first."""
+    # With a retention of -inf, every backup counts as expired.
+    return [file for file in sorted(folder.iterdir(), reverse=True) if _is_expired(file, -inf)]
 
 
 def _is_expired(file: Path, keep_seconds: float) -> bool:

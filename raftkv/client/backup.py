@@ -53,14 +53,17 @@ class AsyncDownload:
         *,
         stale: bool,
         timeout_s: float,
+        finish: Callable[[], object] | None = None,
     ) -> None:
         self._ask = ask
         self._write = write
         self._restart = restart
         self._progress = progress or (lambda step, done_bytes, total_bytes: None)
+        self._finish = finish or (lambda: None)
         self._is_stale = stale
         self._timeout_s = timeout_s
         self._written_bytes = 0
+        self._is_downloaded = False
 
     async def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
         """Ask the members in turn until one delivers a backup.
@@ -79,7 +82,8 @@ class AsyncDownload:
                 except _BadCallback as error:
                     raise InvalidRequest(str(error)) from None
                 except RaftKVError as error:
-                    if error.code in _FINAL_CODES or (self._written_bytes and self._restart is None):
+                    is_final = error.code in _FINAL_CODES or self._is_downloaded  # then the error is that of `finish`
+                    if is_final or (self._written_bytes and self._restart is None):
                         raise
                     errors[address] = error
             addresses = [address for address in addresses if errors[address].retryable]
@@ -89,8 +93,9 @@ class AsyncDownload:
 
     async def _fetch(self, address: str) -> Mapping[str, Any]:
         revision = 0 if self._is_stale else await self._current_revision(address)
-        command = [BACKUP_OPEN, {"stale": self._is_stale}]
+        command = [BACKUP_OPEN, {"stale": self._is_stale, "confirms": True}]
         opened = (await self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S)))[1]
+        close, close_timeout_s = [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S
         try:
             if isinstance(revision, RaftKVError):
                 raise revision
@@ -101,11 +106,16 @@ class AsyncDownload:
                 raise Unreachable("this member has no store, so its backup would be empty")
             if made["revision"] < revision:
                 raise Unreachable(f"its copy has revision {made['revision']}, but the cluster is at {revision}")
-            return await self._download(address, made)
+            saved = await self._download(address, made)
+            self._is_downloaded = True
+            await _call(self._finish)
+            if saved.pop("confirms", False):
+                close, close_timeout_s = [*close, True], max(self._timeout_s, CLOSE_TIMEOUT_S)
+            return saved
         finally:
-            # If this request fails, the member discards the copy by itself after a while.
+            # If this request fails, the member discards the copy by itself after a while, and does not count it.
             with suppress(RaftKVError):
-                await self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
+                await self._ask(address, close, close_timeout_s)
 
     async def _current_revision(self, address: str) -> int | RaftKVError:
         """The revision of a linearizable read at this member, which the backup must have reached.
@@ -136,7 +146,7 @@ class AsyncDownload:
             state = (await self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S)))[1]
         return state
 
-    async def _download(self, address: str, made: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def _download(self, address: str, made: Mapping[str, Any]) -> dict[str, Any]:
         """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
         checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:

@@ -1329,12 +1329,13 @@ class AsyncVerbs(AsyncWrites):
         stale: bool = False,
         restart: Callable[[], object] | None = None,
         progress: Callable[[str, int, int], object] | None = None,
+        finish: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> Mapping[str, Any]:
         """Download a copy of all data from the first endpoint whose member is up to date.
 
         Unless `stale` is set, a quorum confirms that the member has every write that was acknowledged before the call.
-        With asyncio, `write`, `restart` and `progress` may be coroutine functions.
+        With asyncio, `write`, `restart`, `progress` and `finish` may be coroutine functions.
 
         Args:
             write: Called with each piece of the backup, and must accept the whole piece. Together the pieces are a
@@ -1344,6 +1345,8 @@ class AsyncVerbs(AsyncWrites):
                 endpoint. With None, a download that fails midway raises its error.
             progress: Called as `progress(step, done_bytes, total_bytes)` during the steps "copy" (on the member) and
                 "download". None reports no progress.
+            finish: Called after the last piece, to make the backup durable. If it raises, the member does not count
+                the backup as saved. With None, the backup counts once `write` has taken all pieces.
             timeout: Seconds that the search for a member may take. The copy and the download go on for as long as they
                 make progress. None uses the client's timeout.
 
@@ -1373,7 +1376,9 @@ class AsyncVerbs(AsyncWrites):
             applied = {at: 0 if isinstance(row, RaftKVError) else row.get("applied_index", 0) for at, row in replies}
             addresses.sort(key=applied.__getitem__, reverse=True)
         timeout_s = self._options.timeout_s if timeout is None else timeout
-        download = AsyncDownload(self._kv_engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
+        download = AsyncDownload(
+            self._kv_engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s, finish=finish
+        )
         return await download.run(addresses)
 
     # Users and roles: docs/auth.md.

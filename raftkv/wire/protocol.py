@@ -25,10 +25,11 @@ Control commands (everything else is in wire/commands.py):
 | WAIT | op, condition (wire/watching.py), all or any, [key, ...], revision | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
 | WAIT_VALUES | op, prefix, names with a zero byte between them | revision, [value, ...], once the keys prefix + name all exist. As WAIT, but cheap when a thousand ranks each ask for a thousand keys. Older members answer `unsupported` |
 | BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; once a quorum has confirmed that this member is current, and its store is copied |
-| BACKUP_OPEN | op, options: stale (ask no quorum) | as BACKUP_WAIT. Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied |
+| BACKUP_OPEN | op, options: stale (ask no quorum), confirms (the client will say whether it has saved the backup) | as BACKUP_WAIT. Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied |
 | BACKUP_WAIT | op, id | the mapping of BACKUP_OPEN once the store is copied; until then, after half a second, a mapping: id, copied_bytes, expected_bytes |
 | BACKUP_READ | op, id, offset, size | bytes, at most 1 MiB; empty after the end |
 | BACKUP_CLOSE | op, id | nothing |
+| BACKUP_CLOSE | op, id, whether it was saved | nothing. Only if the mapping of BACKUP_OPEN has `confirms`: members up to 0.4.0 refuse this form |
 | DEFRAGMENT | op | a mapping: before_bytes, after_bytes, seconds; after this member's store was copied to a file without free pages |
 | AUTHENTICATE | op, name, password | the auth revision. Later requests of this connection belong to this user, earlier ones are not affected |
 | KEEP_ALIVE | op, [lease id, ...] | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |

@@ -4,7 +4,9 @@
 raftkv[server].
 """
 
+import errno
 import os
+import stat
 import sys
 from itertools import starmap
 from pathlib import Path
@@ -43,7 +45,6 @@ def run(call: Call) -> None:
 
 
 def save(call: Call) -> None:
-    from raftkv.server.store.backup import BackupWriter
     from raftkv.wire.backup import TRAILER_BYTES
     from raftkv_cli import backup_folder
 
@@ -58,17 +59,14 @@ def save(call: Call) -> None:
         raise UsageError("--keep needs a folder of backups in the place of FILE")
     if path == "-" and sys.stdout.isatty():
         raise UsageError("a backup is not printed on a terminal: redirect the output, or name a file")
+    deleted: list[Path] = []
     if path == "-":
         # A truncated stream lacks the final checksum, so it is rejected when it is read.
-        made = fetch(call, write_bytes, None)
+        made = fetch(call, write_bytes, None, sync_output)
+    elif "--keep" in call.options:
+        made = save_making_room(call, path, deleted)
     else:
-        writer = BackupWriter(path)
-        try:
-            made = fetch(call, writer.write, writer.restart)
-            writer.finish()
-        except BaseException:
-            writer.abandon()
-            raise
+        made = save_file(call, path)
     if is_stale:
         write_message(
             call.verb,
@@ -80,13 +78,10 @@ def save(call: Call) -> None:
     size_bytes = made["size_bytes"] - TRAILER_BYTES  # the size of the store alone, as `snapshot status` shows it
     document = {"file": path, "revision": made["revision"], "index": made["index"], "size_bytes": size_bytes}
     document |= {key: made[key] for key in ("cluster_name", "endpoint", "stale")}
-    deleted: list[Path] = []
     try:
         if "--keep" in call.options:
-            keep_seconds, newest = call.seconds("--keep"), 0
+            keep_seconds, newest = retention(call)
             if isinstance(call.options["--keep"], BareNumber):
-                # The number may mean seconds or a count of backups. Delete only what has expired by both meanings.
-                newest = int(keep_seconds)
                 advice = f"so the newest {newest} backups stay; for a time, write {newest}d or {newest}h"
                 write_message(call.verb, f"--keep {keep_seconds:g} has no unit, {advice}")
             kept = backup_folder.delete_expired(
@@ -99,7 +94,58 @@ def save(call: Call) -> None:
         call.show({**document, "deleted": list(map(str, deleted))}, lines)
 
 
-def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None) -> Mapping[str, Any]:
+def retention(call: Call) -> tuple[float, int]:
+    """The seconds of --keep, and how many of the newest backups stay although they are older."""
+    keep_seconds = call.seconds("--keep")
+    # A bare number may mean seconds or a count of backups. Delete only what has expired by both meanings.
+    return keep_seconds, int(keep_seconds) if isinstance(call.options["--keep"], BareNumber) else 0
+
+
+def save_making_room(call: Call, path: str, deleted: list[Path]) -> Mapping[str, Any]:
+    """If the volume is full, deletes expired backups, adds them to `deleted`, and tries again."""
+    from raftkv_cli import backup_folder
+
+    folder, (keep_seconds, newest) = Path(path).parent, retention(call)
+    while True:
+        try:
+            return save_file(call, path)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            count = len(deleted)
+            backup_folder.make_room(folder, keep_seconds, deleted.append, newest)
+            if len(deleted) == count:
+                raise Failed(
+                    f"no backup was saved in {folder}: {error.strerror}, and --keep allows no further deletion. "
+                    "Enlarge the volume, or shorten --keep"
+                ) from None
+            write_message(call.verb, f"{folder} is full: deleted {len(deleted) - count} expired backups to make room")
+
+
+def save_file(call: Call, path: str) -> Mapping[str, Any]:
+    from raftkv.server.store.backup import BackupWriter
+
+    writer = BackupWriter(path)
+    try:
+        return fetch(call, writer.write, writer.restart, writer.finish)
+    except BaseException:
+        writer.abandon()
+        raise
+
+
+def sync_output() -> None:
+    """Makes standard output durable if it is a file. Some file systems report a full disk only then."""
+    try:
+        descriptor = sys.stdout.fileno()
+    except ValueError:  # a program has replaced it with an object in memory
+        return
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.fsync(descriptor)
+
+
+def fetch(
+    call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None, finish: Callable[[], None]
+) -> Mapping[str, Any]:
     """Passes a backup to `write`, with its progress on a terminal. Raises RaftKVError."""
     is_stale = call.flag("--stale")
     # Keep one connection for the whole download. Behind a load balancer, such as a Kubernetes Service, a new connection
@@ -110,7 +156,7 @@ def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None
             line.show(f"{STEPS[step]}: {size_text(done_bytes)} of {size_text(total_bytes)}")
 
         try:
-            return client.backup(write, stale=is_stale, restart=restart, progress=show)
+            return client.backup(write, stale=is_stale, restart=restart, progress=show, finish=finish)
         except (NoQuorum, NotLeader) as error:
             if is_stale:
                 raise

@@ -109,8 +109,11 @@ def _change_members(api: LocalApi, request: AdminRequest) -> None:
 def _open_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     options = command[1] if len(command) == 2 else {}
-    if len(command) > 2 or type(options) is not dict or type(is_stale := options.get("stale", False)) is not bool:
-        raise ProtocolError("BACKUP_OPEN takes a mapping of options, in which `stale` is true or false")
+    if len(command) > 2 or type(options) is not dict:
+        raise ProtocolError("BACKUP_OPEN takes a mapping of options")
+    is_stale, confirms = options.get("stale", False), options.get("confirms", False)
+    if type(is_stale) is not bool or type(confirms) is not bool:
+        raise ProtocolError("the options `stale` and `confirms` of BACKUP_OPEN are true or false")
     deadline_ms = api.service.deadline(request.timeout_ms)
 
     def begin(refusal: RaftKVError | None) -> None:
@@ -118,7 +121,7 @@ def _open_backup(api: LocalApi, request: AdminRequest) -> None:
             request.done(failure(refusal))
             return
         try:
-            backup_id = api.backups.open(is_stale=is_stale)
+            backup_id = api.backups.open(is_stale=is_stale, confirms=confirms)
         except Overloaded as error:
             request.done(failure(error))
         else:
@@ -171,8 +174,10 @@ def _read_backup(api: LocalApi, request: AdminRequest) -> None:
 
 def _close_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
-    if len(command) != 2 or type(command[1]) is not int:
-        raise ProtocolError("BACKUP_CLOSE needs an id")
+    if [type(item) for item in command[1:]] not in ([int], [int, bool]):
+        raise ProtocolError("BACKUP_CLOSE needs an id, and may say whether the backup was saved")
+    if command[2:] == [True]:
+        api.backups.note_saved(command[1])
     api.backups.close(command[1])
     request.done([OK])
 

@@ -4,6 +4,9 @@ All applied entries are committed first, so a backup has everything that this me
 Whether that is enough is decided before (Service.confirm_backup). The file is unlinked before the download begins, so
 it disappears when it is closed, also after a crash. A backup that its client does not ask for any more is closed, and
 its copy is stopped.
+
+A backup counts for the alert when its client confirms that it has saved it. Clients of etcd, and those up to version
+0.4.0, cannot confirm; their backups count when the last piece is sent.
 """
 
 import asyncio
@@ -83,11 +86,12 @@ class _Copy:
 class _Backup:
     """An open backup. `result` is None while it is copied; `reader` is set if the copy has succeeded."""
 
-    def __init__(self, backup_id: int, copy: _Copy, expected_bytes: int, *, is_stale: bool) -> None:
+    def __init__(self, backup_id: int, copy: _Copy, expected_bytes: int, *, is_stale: bool, confirms: bool) -> None:
         self.id = backup_id
         self.copy = copy
         self.expected_bytes = expected_bytes
         self.is_stale = is_stale
+        self.confirms = confirms  # whether its client will say that it has saved it
         self.making: asyncio.Task[None] | None = None
         self.result: Answer | None = None
         self.reader: ThreadedReader | None = None
@@ -118,7 +122,7 @@ class Backups:
 
     @property
     def last_at(self) -> float:
-        """When the last backup that was not stale was downloaded to its end, as Unix time; 0: never.
+        """When the last backup that was not stale was saved, as Unix time; 0: never.
 
         It is the time of an empty file.
         """
@@ -127,7 +131,7 @@ class Backups:
         except OSError:
             return 0.0
 
-    def open(self, *, is_stale: bool) -> int:
+    def open(self, *, is_stale: bool, confirms: bool) -> int:
         """Begin to copy the store, and return the id of the backup. Raises Overloaded."""
         # Its client may only be connecting again, so such a backup stays until its place is needed.
         abandoned = [backup for backup in self._open.values() if backup.is_disconnected()]
@@ -136,7 +140,8 @@ class Backups:
         if len(self._open) >= OPEN_MAX:
             raise Overloaded(f"{OPEN_MAX} backups are already being downloaded: try again later")
         copy = _Copy(self._directory / f"backup-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
-        backup = _Backup(secrets.randbits(62) or 1, copy, self._storage.store.db_size_in_use_bytes, is_stale=is_stale)
+        expected_bytes = self._storage.store.db_size_in_use_bytes
+        backup = _Backup(secrets.randbits(62) or 1, copy, expected_bytes, is_stale=is_stale, confirms=confirms)
         self._open[backup.id] = backup
         backup.making = self._loop.create_task(self._make(backup))
         self._restart_idle_timer(backup)
@@ -175,13 +180,19 @@ class Backups:
 
         def deliver(data: bytes) -> None:
             backup.reading.remove(done)
-            if offset + len(data) >= reader.meta.size_bytes and not backup.is_stale:
-                with suppress(OSError):  # the download counts, whatever the disk says
-                    self._last.touch()
+            if offset + len(data) >= reader.meta.size_bytes and not backup.confirms:
+                self.note_saved(backup_id)
             done([OK, data])
 
         backup.reading.append(done)
         reader.fetch(offset, min(size, PIECE_BYTES_MAX), deliver)
+
+    def note_saved(self, backup_id: int) -> None:
+        """Count an open backup for `last_at`, unless it is stale."""
+        backup = self._open.get(backup_id)
+        if backup is not None and backup.reader is not None and not backup.is_stale:
+            with suppress(OSError):  # the client has its backup, even if this disk is full
+                self._last.touch()
 
     def close(self, backup_id: int, reason: RaftKVError | None = None) -> None:
         """Close a backup, and stop its copy. Does nothing if it is not open. Pending requests fail with `reason`."""
@@ -250,6 +261,7 @@ class Backups:
             "revision": made.revision,
             "cluster_id": storage.store.cluster_id,
             "cluster_name": storage.store.cluster_name,
+            **({"confirms": True} if backup.confirms else {}),
         }
 
     def _report(self, backup: _Backup) -> None:

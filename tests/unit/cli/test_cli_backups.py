@@ -67,6 +67,21 @@ def test_keep_deletes_only_what_a_better_backup_replaces(folder):
     assert not any(file.exists() for file in replaced)
 
 
+def test_making_room_leaves_the_newest_intact_backup_however_old(folder):
+    damaged = named(folder, 8)
+    damaged.write_text("cut")
+    deleted = []
+    backup_folder.make_room(folder, 7 * DAY_S, deleted.append)
+    intact, *expired = (save(named(folder, days)) for days in (9, 10, 11))
+    needed = [save(named(folder, 12), revision=11), save(named(folder, 13), OTHER)]
+    backup_folder.make_room(folder, 7 * DAY_S, deleted.append, newest=6)
+    backup_folder.make_room(folder, 20 * DAY_S, deleted.append)
+    assert not deleted
+    for _ in range(2):
+        backup_folder.make_room(folder, 7 * DAY_S, deleted.append)
+        assert set(folder.iterdir()) == {damaged, intact, *needed} and sorted(deleted) == sorted(expired)
+
+
 def test_only_parts_that_nobody_writes_are_deleted(folder):
     writer = BackupWriter(str(named(folder, 1)))
     (slow,) = folder.iterdir()

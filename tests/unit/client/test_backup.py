@@ -12,6 +12,7 @@ from raftkv.client.backup import AsyncDownload
 from raftkv.client.blocking import backup
 from raftkv.errors import (
     ClusterMismatch,
+    ConfigError,
     Corruption,
     DeadlineExceeded,
     InvalidRequest,
@@ -44,6 +45,7 @@ class Member:
 
     def answer(self, command):
         self.asked.append(command[0])
+        self.last = command
         if self.errors.get(command[0]) and (error := self.errors[command[0]].pop(0)):
             raise error
         if command[0] in (BACKUP_OPEN, BACKUP_WAIT):
@@ -64,14 +66,20 @@ class Run:
     def sleep(self, seconds):
         self.now_s += seconds
 
-    def __call__(self, *members, stale=False, can_restart=False):
+    def __call__(self, *members, stale=False, can_restart=False, finish=None):
         def ask(address, command, timeout_s):
             self.sleep(1)
             return [OK, members[int(address)].answer(command)]
 
         restart = self.written.clear if can_restart else None
         download = backup.Download(
-            ask, self.written.extend, restart, lambda *shown: self.shown.append(shown), stale=stale, timeout_s=5
+            ask,
+            self.written.extend,
+            restart,
+            lambda *shown: self.shown.append(shown),
+            stale=stale,
+            timeout_s=5,
+            finish=finish,
         )
         return download.run([str(number) for number in range(len(members))])
 
@@ -145,6 +153,25 @@ def test_a_failed_download_begins_again_only_if_its_start_can_be_discarded(fetch
     fetch.written.clear()
     assert fetch(failing(), Member(), can_restart=True)["endpoint"] == "1"
     assert fetch.written == FILE
+
+
+def test_only_a_member_that_expects_it_is_told_that_the_backup_is_saved(fetch):
+    """Members up to version 0.4.0 close the connection at the longer request."""
+    new, old, finished = Member(confirms=True), Member(), []
+    made = fetch(new, finish=lambda: finished.append((bytes(fetch.written), new.last[0])))
+    assert finished == [(FILE, BACKUP_READ)] and made.keys() == fetch(old).keys()
+    assert (new.last, old.last) == ([BACKUP_CLOSE, 1, True], [BACKUP_CLOSE, 1])
+
+
+@pytest.mark.parametrize("error", [OSError("the fsync has failed"), ConfigError("it exists"), KeyboardInterrupt()])
+def test_a_backup_that_cannot_be_finished_is_neither_confirmed_nor_fetched_again(fetch, error):
+    def finish():
+        raise error
+
+    first, second = Member(confirms=True), Member()
+    with pytest.raises(type(error)):
+        fetch(first, second, can_restart=True, finish=finish)
+    assert (first.last, second.asked) == ([BACKUP_CLOSE, 1], [])
 
 
 async def test_an_async_function_is_awaited_or_refused():

@@ -110,7 +110,7 @@ async def test_no_copy_begins_without_a_confirmation(started, options):
         assert not member.is_copying.is_set()
 
 
-@pytest.mark.parametrize("options", [(1,), ({"stale": "no"},), ({}, {})])
+@pytest.mark.parametrize("options", [(1,), ({"stale": "no"},), ({"confirms": 1},), ({}, {})])
 async def test_malformed_options_are_refused(started, options):
     async with started() as member:
         with pytest.raises(ProtocolError):
@@ -125,6 +125,21 @@ async def test_a_stale_backup_does_not_count_for_the_alert(started, stale):
         _, data = await member.ask(BACKUP_READ, made["id"], 0, 1 << 20)
         assert len(data) == made["size_bytes"]
         assert (member.backups.last_at == 0) == stale
+
+
+@pytest.mark.parametrize(
+    ("stale", "saved", "counts"),
+    [(False, [True], True), (False, [False], False), (False, [], False), (True, [True], False)],
+)
+async def test_a_backup_counts_when_its_client_has_saved_it(started, stale, saved, counts):
+    async with started() as member:
+        member.may_copy.set()
+        _, made = await member.wait_for_copy(await member.ask(BACKUP_OPEN, {"stale": stale, "confirms": True}))
+        _, data = await member.ask(BACKUP_READ, made["id"], 0, 1 << 20)
+        assert (len(data), made["confirms"], member.backups.last_at) == (made["size_bytes"], True, 0)
+        await member.ask(BACKUP_CLOSE, made["id"] + 1, True)  # such as one from before a restart of the member
+        await member.ask(BACKUP_CLOSE, made["id"], *saved)
+        assert (member.backups.last_at > 0) == counts
 
 
 @pytest.mark.parametrize("how", ["disconnects", "times out", "closes it", "falls silent"])

@@ -187,7 +187,7 @@ class FileBackups:
         self.data = data
         self.open_ids: set[int] = set()
 
-    def open(self, *, is_stale: bool) -> int:
+    def open(self, *, is_stale: bool, confirms: bool) -> int:
         assert not is_stale
         self.open_ids.add(9)
         return 9

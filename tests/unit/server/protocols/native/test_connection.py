@@ -76,7 +76,7 @@ class FakeDefragmentation:
 
 
 class FakeBackups:
-    def open(self, *, is_stale):
+    def open(self, *, is_stale, confirms):
         return 1
 
     def wait(self, backup_id, done):
