@@ -117,8 +117,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Write the new certificate and key over the old files with `mv`; the member reads them without a restart."
+          summary: "A certificate or CA of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "`raftkv doctor` names the file. Write the new one over it with `mv`; the member reads it without a restart."
 
       - alert: RaftkvBackupOld
         # Any member can have the newest one. 0 means never: a new cluster gets two hours for its first hourly backup.

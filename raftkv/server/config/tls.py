@@ -27,4 +27,4 @@ def peer_tls(config: DaemonConfig) -> PeerTls | None:
         return None
     asks = config.peer_client_cert_auth or config.peer_trusted_ca_file is not None
     files = TlsFiles(config.peer_cert_file, config.peer_key_file, config.peer_trusted_ca_file, asks)
-    return PeerTls(files, config.peer_cert_allowed_cn)
+    return PeerTls(files, config.advertise_peer, config.peer_cert_allowed_cn)

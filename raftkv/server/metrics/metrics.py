@@ -244,7 +244,7 @@ def _add_snapshots(scrape: Scrape, member: Member) -> None:
     counter("raftkv_snapshot_received_bytes", "Snapshot bytes received, including retransmissions", received_bytes)
     scrape.gauge(
         "raftkv_last_backup_timestamp_seconds",
-        "When the last backup was downloaded from this member, stale ones not counted; 0 if none was",
+        "When the last backup from this member was saved, stale ones not counted; 0 if none was",
         member.backups.last_at,
     )
 
@@ -293,6 +293,6 @@ def _add_clients(scrape: Scrape, member: Member, port: ClientPort) -> None:
         if contexts.not_after is not None:
             ends[(name,)] = contexts.not_after
         reloads[name, "ok"], reloads[name, "failed"] = contexts.reloads, contexts.reloads_failed
-    text = "Earliest expiry in a port's certificate chain, in seconds since 1970"
+    text = "Earliest expiry in a port's certificate chain and CA file, in seconds since 1970"
     gauge("raftkv_certificate_not_after_seconds", text, ends, "port")
     counter("raftkv_certificate_reloads", "Certificate reloads by outcome", reloads, "port", "outcome")

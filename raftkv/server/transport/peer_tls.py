@@ -7,34 +7,62 @@ no hosts, certain common names can be required instead (peer_cert_allowed_cn).
 """
 
 import asyncio
+import ssl
 from typing import Callable, Mapping
 
 from raftkv.common.units import NodeId
 from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import split_address
-from raftkv.server.transport.tls import TlsContexts, TlsFiles, matches_host, names_of
+from raftkv.server.transport.tls import (
+    Loaded,
+    TlsContexts,
+    TlsFiles,
+    describe_tls_error,
+    handshake_with_itself,
+    matches_host,
+    names_in,
+    names_of,
+)
 
 
 class PeerTls:
-    """Loads the certificates of the peer port and checks those of other members. Raises ConfigError."""
+    """Loads the certificates of the peer port and checks those of other members.
 
-    def __init__(self, files: TlsFiles, allowed_common_name: str | None = None) -> None:
-        self.contexts = TlsContexts(files)
+    `address` is where the others reach this member. Raises ConfigError.
+    """
+
+    def __init__(self, files: TlsFiles, address: str, allowed_common_name: str | None = None) -> None:
+        self._files, self._address = files, address
         self.allowed_common_name = allowed_common_name  # or several, separated by commas
         parts = [part.strip() for part in (allowed_common_name or "").split(",")]
         # The whole text is one of them, because a common name may contain commas. An empty part allows nothing.
         self._allowed_common_names = {allowed_common_name, *filter(None, parts)}
         # Name and peer address of every member as the cluster recorded them. Set by the owner.
         self.known_members: Callable[[], Mapping[NodeId, tuple[str, str]]] = dict
+        self.contexts = TlsContexts(files, refusal=self._own_refusal)
 
     @property
     def is_mutual(self) -> bool:
         """Whether members authenticate each other."""
-        return self.contexts.files.asks_certificate
+        return self._files.asks_certificate
 
     def server_name(self, address: str) -> str:
         """The host name that the certificate of the member at this address must contain."""
         return split_address(address)[0]
+
+    def _own_refusal(self, loaded: Loaded) -> str | None:
+        """Why a member with the same settings and the same CA file would refuse this member; None if it would not."""
+        host, refused = self.server_name(self._address), f"other members would refuse {self._files.cert_file}"
+        try:
+            common_name, _ = names_in(handshake_with_itself(loaded, host))
+        except (ssl.SSLError, ValueError) as error:  # ValueError: the host is no valid name
+            return (
+                f"{refused}: {describe_tls_error(error).rstrip('.')}. It must be valid now, for {host}, for serverAuth "
+                f"and clientAuth, and come from a CA of {self._files.ca_file or 'the system'}"
+            )
+        if self.is_mutual and self.allowed_common_name is not None and common_name not in self._allowed_common_names:
+            return f"{refused}: its common name {common_name!r} is not in peer_cert_allowed_cn"
+        return None
 
     def check_certificate(
         self, transport: asyncio.BaseTransport, node_id: NodeId, name: str, address: str

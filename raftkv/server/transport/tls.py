@@ -1,8 +1,9 @@
 """TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming
 connections.
 
-New connections use the new certificates, open ones keep theirs. If a new file cannot be used, this is logged once and
-the previous certificates stay in use. A connection's protocol object is created after its TLS handshake.
+New connections use the new certificates, open ones keep theirs. If a new file cannot be used, or other members
+would refuse it, the previous certificates stay in use, and the log and the status say why. A connection's protocol
+object is created after its TLS handshake.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import os
 import socket
 import ssl
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Callable, Final, NamedTuple, Sequence, cast
@@ -24,6 +26,8 @@ logger = logging.getLogger("raftkv.transport.tls")
 HANDSHAKE_DEADLINE_S: Final = 5.0
 SHUTDOWN_DEADLINE_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0
+REFUSED_RETRY_S: Final = 30.0
+HANDSHAKE_ROUNDS_MAX: Final = 8
 EXPIRY_WARNING_S: Final = 14 * 24 * 3600.0
 EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
 
@@ -40,9 +44,20 @@ class TlsFiles(NamedTuple):
     asks_certificate: bool
 
 
+class Loaded(NamedTuple):
+    """What the files of a port contained at one time."""
+
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    # The earliest expiry in the certificate file and in the CA file, in seconds since 1970. A file that cannot be
+    # parsed is left out.
+    ends: dict[str, float]
+
+
 class TlsContexts:
     """The TLS contexts of one port: for its incoming connections, and for outgoing ones with the same certificate.
 
+    `refusal` returns why the other side would refuse these certificates, or None.
     Raises ConfigError for files that cannot be used.
     """
 
@@ -51,30 +66,42 @@ class TlsContexts:
         files: TlsFiles,
         protocols: Sequence[str] = (),
         *,
+        refusal: Callable[[Loaded], str | None] = lambda loaded: None,
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.files = files
         self._protocols = list(protocols)
+        self._refusal = refusal
         self._clock, self._wall_clock = clock, wall_clock
         self._stamp = self._stamp_now()
         self._failed_stamp: list[tuple[int, int, int] | None] = []
-        self._checked_at = self._expiry_checked_at = clock()
+        self._checked_at = self._expiry_checked_at = self._retry_at = clock()
         self.reloads = self.reloads_failed = 0
-        # The earliest expiry in the own certificate chain, in seconds since 1970; None if it cannot be parsed.
-        self.not_after: float | None = None
-        self._server, self._client = self._load()
+        self.reload_error = ""  # why the files on disk are not in use; empty if they are
+        self._loaded = self._load()
+        self._warn_of_refusal()
         self._check_expiry()
+
+    @property
+    def ends(self) -> dict[str, float]:
+        """The earliest expiry in each file that is in use, in seconds since 1970."""
+        return self._loaded.ends
+
+    @property
+    def not_after(self) -> float | None:
+        """The earliest of `ends`; None if no file can be parsed."""
+        return min(self.ends.values(), default=None)
 
     def server(self) -> ssl.SSLContext:
         """The context for an incoming connection."""
         self.reload_if_changed()
-        return self._server
+        return self._loaded.server
 
     def client(self) -> ssl.SSLContext:
         """The context for an outgoing connection: the same certificate, and the server's certificate is verified."""
         self.reload_if_changed()
-        return self._client
+        return self._loaded.client
 
     def reload_if_changed(self) -> None:
         """Reload the certificates if their files have changed. The files are checked at most once per second.
@@ -85,40 +112,53 @@ class TlsContexts:
         if now - self._checked_at < CHECK_INTERVAL_S:
             return
         self._checked_at = now
+        if now - self._expiry_checked_at >= EXPIRY_WARNING_INTERVAL_S:
+            self._check_expiry()
         stamp = self._stamp_now()
         if stamp == self._stamp:
-            if now - self._expiry_checked_at >= EXPIRY_WARNING_INTERVAL_S:
-                self._check_expiry()
+            self.reload_error, self._failed_stamp = "", []  # the old files may have been moved back
+            return
+        if stamp == self._failed_stamp and now < self._retry_at:
             return
         try:
-            self._server, self._client = self._load()
+            loaded = self._load()
+            # This member can test only with its own CA file, which need not be that of the others. So the test counts
+            # only if the certificates in use pass it. Expired ones do not, and are always replaced.
+            if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
+                self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
+                raise ConfigError(reason)
         except ConfigError as error:
             # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key
             # gets its owner a moment later, which changes no time stamp. So try again until they can be used.
+            self.reload_error = error.message
             if stamp != self._failed_stamp:
                 self._failed_stamp = stamp
                 self.reloads_failed += 1
                 logger.warning("the new certificates are not used yet: %s", error.message)
             return
-        self._stamp = stamp
+        self._loaded, self._stamp, self.reload_error = loaded, stamp, ""
         self.reloads += 1
         logger.info("certificates were reloaded from %s", self.files.cert_file)
+        self._warn_of_refusal()
         self._check_expiry()
 
+    def _warn_of_refusal(self) -> None:
+        if (reason := self._refusal(self._loaded)) is not None:
+            logger.warning("%s", reason)
+
     def _check_expiry(self) -> None:
-        """Log a warning if the certificate in use expires soon."""
+        """Log a warning for each file in use in which a certificate expires soon."""
         self._expiry_checked_at = self._clock()
-        if self.not_after is None or self.not_after - self._wall_clock() > EXPIRY_WARNING_S:
-            return
-        text = datetime.fromtimestamp(self.not_after, UTC).strftime("%Y-%m-%d %H:%M UTC")
-        logger.warning(
-            "the certificate in %s expires on %s: replace the file; no restart is needed", self.files.cert_file, text
-        )
+        for path, end in self.ends.items():
+            if end - self._wall_clock() <= EXPIRY_WARNING_S:
+                text = datetime.fromtimestamp(end, UTC).strftime("%Y-%m-%d %H:%M UTC")
+                kind = "the certificate" if path == self.files.cert_file else "a CA"
+                logger.warning("%s in %s expires on %s: replace the file; no restart is needed", kind, path, text)
 
     def _stamp_now(self) -> list[tuple[int, int, int] | None]:
         return [_stamp(path) for path in (self.files.cert_file, self.files.key_file, self.files.ca_file) if path]
 
-    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    def _load(self) -> Loaded:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.num_tickets = 0
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -137,14 +177,30 @@ class TlsContexts:
         server.sslobject_class = _ServerSide
         if self._protocols:
             server.set_alpn_protocols(self._protocols)
-        with open(files.cert_file, encoding="utf-8", errors="replace") as file:
-            self.not_after = not_after(file.read())
-        return server, client
+        ends = {path: not_after(_read(path)) for path in (files.cert_file, files.ca_file) if path is not None}
+        return Loaded(server, client, {path: end for path, end in ends.items() if end is not None})
+
+
+def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:
+    """Connect the two contexts in memory, and return the certificate as the client sees it. Raises ssl.SSLError."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = loaded.client.wrap_bio(to_client, to_server, server_hostname=host)
+    server = loaded.server.wrap_bio(to_server, to_client, server_side=True)
+    # Both sides must end: in TLS 1.3, the server verifies the client's certificate after the client has ended.
+    waiting = [client, server]
+    for _ in range(HANDSHAKE_ROUNDS_MAX):
+        for side in tuple(waiting):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+                waiting.remove(side)
+    if waiting:
+        raise ssl.SSLError("the handshake does not end")
+    return client.getpeercert() or {}
 
 
 def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
     for path in (files.cert_file, files.key_file):
-        _check_readable(path)
+        _read(path)  # OpenSSL's error would not name the file
     try:
         # The empty password makes an encrypted key fail. Otherwise OpenSSL asks the terminal for it and blocks the
         # loop.
@@ -157,7 +213,7 @@ def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
 
 
 def _load_ca(context: ssl.SSLContext, path: str) -> None:
-    _check_readable(path)
+    _read(path)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA can be trusted, as in etcd and curl
     try:
         context.load_verify_locations(path)
@@ -165,12 +221,13 @@ def _load_ca(context: ssl.SSLContext, path: str) -> None:
         raise ConfigError(f"{path} holds no certificates: {describe_tls_error(error)}") from error
 
 
-def _check_readable(path: str) -> None:
+def _read(path: str) -> str:
     try:
-        with open(path, "rb"):
-            pass
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read()
     except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror or error}") from error
+        # The whole path shows that a relative one starts at the working directory, which is / under systemd.
+        raise ConfigError(f"cannot read {os.path.abspath(path)}: {error.strerror or error}") from error
 
 
 def _stamp(path: str) -> tuple[int, int, int] | None:
@@ -197,7 +254,11 @@ def describe_tls_error(error: Exception) -> str:
 
 def names_of(transport: asyncio.BaseTransport) -> tuple[str, list[str]]:
     """Common name and subjectAltName entries of the other side's certificate; ("", []) if it has shown none."""
-    certificate: dict[str, Any] = transport.get_extra_info("peercert") or {}
+    return names_in(transport.get_extra_info("peercert") or {})
+
+
+def names_in(certificate: dict[str, Any]) -> tuple[str, list[str]]:
+    """Common name and subjectAltName entries of a certificate, in the form of `getpeercert`."""
     common_name = ""
     for part in certificate.get("subject", ()):
         for name, value in part:

@@ -109,7 +109,7 @@ class Authority:
         blobs = (issued.cert_chain_pems[0], issued.private_key_pem, self.ca.cert_pem)
         for path, blob in zip(paths, blobs, strict=True):
             blob.write_to_path(path)
-        tls = PeerTls(TlsFiles(paths[0], paths[1], paths[2], asks))
+        tls = PeerTls(TlsFiles(paths[0], paths[1], paths[2], asks), "127.0.0.1:2380")
         tls.known_members = lambda: {1: ("n1", "127.0.0.1:2380"), 2: ("n2", "127.0.0.1:2381")}
         return tls
 

@@ -1,9 +1,11 @@
 """TLS of incoming connections, reloading of certificates, and checks of members' certificates."""
 
 import asyncio
+import datetime
 import os
 import socket
 import ssl
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,7 +13,9 @@ from typing import Any
 import pytest
 import trustme
 from cryptography import x509
-from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from raftkv.client.tls import Tls, make_context
 from raftkv.errors import ConfigError
@@ -19,6 +23,7 @@ from raftkv.server.transport import tls
 from raftkv.server.transport.listening import accept_all, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsFiles, TlsHandshakes, matches_host
+from tests.runbook import block
 from tests.unit.conftest import Run
 
 
@@ -268,14 +273,14 @@ def test_new_files_are_used_for_new_connections_and_invalid_ones_are_not(run: Ru
 
 def test_a_key_that_becomes_readable_later_is_used_then(authority, monkeypatch, caplog):
     """A change of owner or mode changes no time stamp."""
-    now, may_read, read = [0.0], [True], tls._check_readable
+    now, may_read, read = [0.0], [True], tls._read
 
-    def check_readable(path):
+    def read_if_allowed(path):
         if not may_read[0]:
             raise ConfigError(f"cannot read {path}: Permission denied")
-        read(path)
+        return read(path)
 
-    monkeypatch.setattr(tls, "_check_readable", check_readable)
+    monkeypatch.setattr(tls, "_read", read_if_allowed)
     contexts = TlsContexts(authority.files("localhost"), clock=lambda: now[0])
     first = contexts.not_after
     renewed = trustme.CA().issue_cert("localhost")
@@ -327,7 +332,118 @@ def test_a_member_that_runs_for_months_warns_each_day(authority: Authority, capl
     for _ in range(10 * 24):
         now[0] += day / 24
         contexts.reload_if_changed()
-    assert caplog.text.count("replace the file") == 5
+    assert [caplog.text.count(f"{path} expires") for path in (files.cert_file, files.ca_file)] == [5, 5]  # same end
+
+
+SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+
+
+def issue(ca, *, host="n1.test", common_name="member", usages=(SERVER, CLIENT), days=(-1, 365)):
+    """A certificate and its key as PEM. `days` are its first and last, counted from now."""
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
+    builder = x509.CertificateBuilder(
+        x509.load_pem_x509_certificate(ca.cert_pem.bytes()).subject,
+        x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)]),
+        key.public_key(),
+        x509.random_serial_number(),
+        *(now + datetime.timedelta(days=day) for day in days),
+    )
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+    made = builder.sign(serialization.load_pem_private_key(ca.private_key_pem.bytes(), None), hashes.SHA256())
+    pem = serialization.Encoding.PEM
+    return made.public_bytes(pem), key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+class Renewing:
+    """The peer port of a member at n1.test, in virtual time."""
+
+    def __init__(self, authority, **first):
+        self.files, self.now = authority.files("unused"), 0.0
+        self._write(issue(**{"ca": authority.ca, **first}))
+        self.contexts = PeerTls(self.files, "n1.test:2380", "member").contexts
+        self.contexts._clock, self.contexts._checked_at = lambda: self.now, 0.0
+
+    def _write(self, pair):
+        for path, data in zip(self.files[:2], pair, strict=True):
+            Path(f"{path}.new").write_bytes(data)
+            os.replace(f"{path}.new", path)
+
+    def takes(self, pair=None):
+        before = self.contexts.server()
+        if pair is not None:
+            self._write(pair)
+        self.now += 2
+        return self.contexts.server() is not before
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ({"usages": [SERVER]}, "purpose"),
+        ({"usages": [CLIENT]}, "purpose"),
+        ({"ca": None}, "issuer"),
+        ({"host": "n2.test"}, "not valid for 'n1.test'"),
+        ({"common_name": "other"}, "peer_cert_allowed_cn"),
+        ({"days": (-2, -1)}, "expired"),
+        ({"days": (1, 2)}, "not yet valid"),
+    ],
+)
+def test_a_certificate_that_other_members_would_refuse_is_not_taken(authority, caplog, fault, reason):
+    port = Renewing(authority)
+    ends = port.contexts.ends
+    assert not port.takes(issue(**{**fault, "ca": trustme.CA() if "ca" in fault else authority.ca}))
+    assert not any(port.takes() for _ in range(20))
+    assert reason in port.contexts.reload_error and port.contexts.ends == ends
+    assert (caplog.text.count("other members would refuse"), port.contexts.reloads_failed) == (1, 1)
+    assert port.takes(issue(authority.ca)) and port.contexts.reload_error == ""
+
+
+def test_a_refused_certificate_is_taken_when_it_becomes_valid(authority):
+    files, now, reasons = authority.files("localhost"), [0.0], []
+    contexts = TlsContexts(files, refusal=lambda loaded: reasons.pop() if reasons else None, clock=lambda: now[0])
+    reasons.append("not yet valid")
+    authority.files("localhost")
+    for seconds, reloads in ((2, 0), (2, 0), (tls.REFUSED_RETRY_S, 1)):
+        now[0] += seconds
+        contexts.reload_if_changed()
+        assert contexts.reloads == reloads
+
+
+def test_the_ca_is_replaced_in_the_steps_of_the_manual_and_not_earlier(authority):
+    port, new, ca_file = Renewing(authority), trustme.CA(), Path(authority.ca_file)
+    ca_file.write_bytes(new.cert_pem.bytes() + b"\n" * 9)
+    assert not port.takes(), "its own certificate is still of the old CA"
+    ca_file.write_bytes(authority.ca.cert_pem.bytes() + new.cert_pem.bytes())
+    assert port.takes() and port.takes(issue(new))
+    ca_file.write_bytes(new.cert_pem.bytes())
+    assert port.takes()
+
+
+def test_a_certificate_that_fails_the_test_itself_is_reported_and_can_be_replaced(authority, caplog):
+    """The CA file of a member may hold only the CAs of the others."""
+    own = trustme.CA()
+    port = Renewing(authority, ca=own)
+    assert "other members would refuse" in caplog.text
+    assert port.takes(issue(own))
+
+
+def test_the_end_of_a_ca_is_announced(authority, caplog):
+    files = authority.files("localhost")
+    ending, _ = issue(authority.ca, days=(-1, 3))
+    Path(authority.ca_file).write_bytes(authority.ca.cert_pem.bytes() + ending)
+    contexts = TlsContexts(files)
+    end = x509.load_pem_x509_certificate(ending).not_valid_after_utc.timestamp()
+    assert contexts.not_after == contexts.ends[authority.ca_file] == end
+    assert f"a CA in {authority.ca_file} expires" in caplog.text and files.cert_file not in caplog.text
+
+
+def test_the_paths_of_the_manual_do_not_depend_on_the_working_directory():
+    settings = tomllib.loads(block("A small CA with openssl", after="Add each member's", page="tls"))
+    paths = [value for name, value in settings.items() if name.endswith("_file")]
+    assert paths and all(path.startswith("/etc/raftkv/") for path in paths)
 
 
 def test_errors_name_the_files(authority: Authority, tmp_path: Path) -> None:
@@ -376,14 +492,14 @@ class Shown:
     ],
 )
 def test_a_member_must_show_its_own_certificate(authority: Authority, shown: Any, good: bool) -> None:
-    tls = PeerTls(authority.files("n9.example"))
+    tls = PeerTls(authority.files("n9.example"), "127.0.0.1:2380")
     reason = tls.check_certificate(shown, 1, "n1", "n1.example:2380")
     assert (reason is None) is good, reason
     assert good or "n1" in str(reason)
 
 
 def test_one_common_name_for_all_members(authority: Authority) -> None:
-    tls = PeerTls(authority.files("any"), "raftkv-member")
+    tls = PeerTls(authority.files("any"), "127.0.0.1:2380", "raftkv-member")
     member: Any = Shown("raftkv-member", ("DNS", "elsewhere"))
     client: Any = Shown("client", ("DNS", "n1.example"))
     assert tls.check_certificate(member, 1, "n1", "n1.example:2380") is None
@@ -403,7 +519,9 @@ def test_one_common_name_for_all_members(authority: Authority) -> None:
 )
 def test_one_of_several_common_names(authority: Authority, allowed: str, common_name: str, good: bool) -> None:
     shown: Any = Shown(common_name, ("DNS", "elsewhere"))
-    reason = PeerTls(authority.files("any"), allowed).check_certificate(shown, 1, "n1", "n1.example:2380")
+    reason = PeerTls(authority.files("any"), "127.0.0.1:2380", allowed).check_certificate(
+        shown, 1, "n1", "n1.example:2380"
+    )
     assert (reason is None) is good
 
 
@@ -436,7 +554,7 @@ KNOWN = {1: ("n1", "n1.example:2380"), 2: ("n2", "n2.example:2380"), 3: ("n3", "
 def test_a_member_cannot_impersonate_another(
     authority: Authority, shown: Any, node_id: int, name: str, address: str, expected: str
 ) -> None:
-    tls = PeerTls(authority.files("n9.example"))
+    tls = PeerTls(authority.files("n9.example"), "127.0.0.1:2380")
     tls.known_members = lambda: KNOWN
     reason = tls.check_certificate(shown, node_id, name, address)
     assert (expected in str(reason)) if expected else reason is None, reason
