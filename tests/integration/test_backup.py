@@ -1,6 +1,8 @@
 """`raftkv snapshot`: what save fetches, what status finds, and the cluster that restore makes of it."""
 
+import errno
 import json
+import os
 import re
 import socket
 import time
@@ -12,6 +14,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import Compacted, NoQuorum, NotLeader
+from raftkv.server.store.backup import BackupWriter
 from raftkv.wire.protocol import BACKUP_OPEN
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
@@ -61,6 +64,47 @@ def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster, tmp_path):
     assert began - 1 <= last_backup_at(node) <= time.time() + 1
     refused = snapshot("save", str(tmp_path / "one.rkv"), "--keep", "7d", "--endpoints", node.client_endpoint)
     assert "--keep needs a folder" in refused.stderr
+
+
+@pytest.mark.parametrize(("owner", "step"), [(BackupWriter, "write"), (os, "fsync"), (os, "rename")])
+def test_a_backup_that_was_not_saved_does_not_count(shared_cluster, tmp_path, monkeypatch, owner, step):
+    def fail(*arguments):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    node = shared_cluster.nodes[0]
+    before = last_backup_at(node)
+    with monkeypatch.context() as patches:
+        patches.setattr(owner, step, fail)
+        failed = snapshot("save", str(tmp_path), "--keep", "7d", "--endpoints", node.client_endpoint)
+    assert (failed.returncode, last_backup_at(node), list(tmp_path.iterdir())) == (1, before, [])
+    assert snapshot("save", str(tmp_path), "--endpoints", node.client_endpoint).returncode == 0
+    assert last_backup_at(node) > before
+    assert node.status()["days_since_backup"] == 0
+
+
+@pytest.mark.parametrize(("files_max", "keep", "left"), [(3, "7d", 0), (1, "7d", 1), (3, "36500d", 3)])
+def test_keep_makes_room_on_a_full_volume(shared_cluster, tmp_path, monkeypatch, files_max, keep, left):
+    """It deletes neither the last backup nor one that has not expired."""
+
+    def write(writer, data, write=BackupWriter.write):
+        if len(list(tmp_path.iterdir())) > files_max:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        write(writer, data)
+
+    endpoints = ("--endpoints", shared_cluster.nodes[0].client_endpoint)
+    old = [tmp_path / f"raftkv-2026-01-0{day}T000000Z.rkv" for day in (3, 2, 1)]
+    assert snapshot("save", str(old[0]), *endpoints).returncode == 0
+    for file in old[1:]:
+        file.write_bytes(old[0].read_bytes())
+    monkeypatch.setattr(BackupWriter, "write", write)
+    saved = snapshot("save", str(tmp_path), "--keep", keep, *endpoints, "-o", "json")
+    if left:
+        assert (saved.returncode, sorted(tmp_path.iterdir(), reverse=True)) == (1, old[:left])
+        assert "shorten --keep" in saved.stderr
+    else:
+        (new,) = tmp_path.iterdir()
+        assert sorted(json.loads(saved.stdout)["deleted"], reverse=True) == list(map(str, old))
+        assert snapshot("status", str(new)).returncode == 0
 
 
 def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):

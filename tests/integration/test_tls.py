@@ -309,6 +309,29 @@ def test_certificates_change_while_everybody_works(shared_town):
         assert metrics['raftkv_certificate_reloads_total{outcome="ok",port="client"}'] >= 2
 
 
+def test_a_wrong_renewal_and_the_end_of_a_ca_are_reported(shared_town):
+    town, node = shared_town, shared_town.cluster.nodes[0]
+
+    def wait_for_doctor(condition):
+        wait_until(lambda: condition(town.run("doctor")[1]), "doctor", deadline_s=20, seen=lambda: town.run("doctor"))
+
+    authorities, end = Path(town.shop.ca_file), datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=3)
+    trusted = authorities.read_bytes()
+    try:
+        authorities.write_bytes(trusted + town.shop.ca.issue_cert("ending", not_after=end).cert_chain_pems[0].bytes())
+        wait_for_doctor(lambda said: f"{node.name}: has a certificate that ends in 3 days, in {authorities}" in said)
+        town.shop.issue(f"peer-{node.name}", "elsewhere.test")
+        wait_for_doctor(lambda said: f"problem: {node.name}: certificate_unused" in said and "would refuse" in said)
+        metrics = metrics_of(town, node)
+        assert metrics['raftkv_problems{code="certificate_unused"}'] == 1
+        for port in ("client", "peer"):
+            assert metrics[f'raftkv_certificate_not_after_seconds{{port="{port}"}}'] == int(end.timestamp())
+    finally:
+        authorities.write_bytes(trusted)
+        town.shop.settings(node.name)
+    wait_for_doctor(lambda said: "certificate" not in said)
+
+
 def metrics_of(town: Town, node: Node) -> dict[str, float]:
     """What a member tells Prometheus."""
     context = client_context(town)

@@ -15,6 +15,7 @@ LAG_ENTRIES_MAX = 1_000
 DISK_FREE_BYTES_MIN = 2 * 1024**3  # as at the start of a member
 QUOTA_SHARE_MAX = 0.8
 CERTIFICATE_DAYS_MIN = 14
+BACKUP_DAYS_MAX = 2  # as in the alert RaftkvBackupOld
 THROTTLED_PERCENT_MAX = 25  # as in the log of a member
 FSYNC_MS_MAX = 100  # as in the alert RaftkvSlowFsync
 
@@ -31,6 +32,7 @@ ONE_OF_TWO = (
 REPAIRS = {
     "overloaded": "raise its memory limit, or spread the clients over all members; writes go on by themselves",
     "no_snapshot": "free space on its disk for a copy of the store: the snapshot is then made by itself",
+    "certificate_unused": "correct the files before that member restarts, because it then has to use them",
     "disk_stalled": "check the disk of that member; leadership has been transferred",
     "corrupt_alarm": "find the cause, then run `etcdctl alarm disarm`",
     "alarm": "find the cause, then run `etcdctl alarm disarm`",
@@ -141,6 +143,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *_near_limits(answering),
         *_membership(members, answering, has_majority),
         *_versions(answering),
+        *_backups(rows),
     ]
 
 
@@ -472,8 +475,9 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         found.append(Finding(NOTICE, row["name"], text, repair))
     if days is not None and days < CERTIFICATE_DAYS_MIN:
         end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"
-        text = f"has a certificate that {end}"
-        found.append(Finding(NOTICE, row["name"], text, "replace its files: the member reads the new ones by itself"))
+        text = f"has a certificate that {end}" + (f", in {file}" if (file := row.get("certificate_file")) else "")
+        repair = "replace its files: the member reads the new ones by itself. For a CA, follow docs/tls.md"
+        found.append(Finding(NOTICE, row["name"], text, repair))
     fsync_ms = row.get("fsync_ms") or 0
     if fsync_ms > FSYNC_MS_MAX:
         text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms"
@@ -540,3 +544,17 @@ def _versions(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     if len(versions) < 2:
         return []
     return [Finding(NOTICE, "cluster", f"has members of versions {', '.join(versions)}", "upgrade the older ones")]
+
+
+def _backups(rows: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    """The finding for a cluster without a recent backup."""
+    # A member knows only the backups that it has given. One that does not report them may have given the newest.
+    if not rows or any(row.get("days_since_start") is None for row in rows):
+        return []
+    ages = [row["days_since_backup"] for row in rows if row["days_since_backup"] is not None]
+    days = min(ages, default=max(row["days_since_start"] for row in rows))
+    if days <= BACKUP_DAYS_MAX:
+        return []
+    text = f"has had no backup for {days:g} days" if ages else "has no backup from any of its members"
+    repair = "run `raftkv snapshot save DIR` regularly, or read the output of the job that does (docs/operations.md)"
+    return [Finding(NOTICE, "cluster", text, repair)]

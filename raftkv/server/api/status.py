@@ -110,6 +110,7 @@ class MemberStatusView:
             "https" if port in member.tls else "http" for port in ("client", "peer")
         )
         self.closing = asyncio.Event()
+        self._started_at = time.monotonic()
 
     @property
     def is_closing(self) -> bool:
@@ -265,10 +266,14 @@ class MemberStatusView:
         """What can run out."""
         member = self._member
         space = self.space_bytes()
-        ends = [port.not_after for port in member.tls.values() if port.not_after is not None]
+        ends = [(end, path) for port in member.tls.values() for path, end in port.ends.items()]
+        backup_at = member.backups.last_at
         return {
             **({} if space is None else {"disk_free_bytes": space[0], "disk_size_bytes": space[1]}),
-            "certificate_days_left": round((min(ends) - time.time()) / 86_400, 1) if ends else None,
+            "certificate_days_left": round((min(ends)[0] - time.time()) / 86_400, 1) if ends else None,
+            "certificate_file": min(ends)[1] if ends else None,  # the file in which a certificate ends first
+            "days_since_backup": round(max(0.0, time.time() - backup_at) / 86_400, 1) if backup_at else None,
+            "days_since_start": round((time.monotonic() - self._started_at) / 86_400, 1),
             "cpu_throttled_percent": member.cpu_quota.throttled_percent,
             "fsync_ms": member.recent.fsync_ms(),
             "log_lines_dropped": dropped_lines(),
@@ -315,6 +320,9 @@ class MemberStatusView:
     def errors(self) -> list[str]:
         """Problems that an operator should look at; empty if there are none."""
         found = self._own_errors()
+        for port, tls in self._member.tls.items():
+            if tls.reload_error:
+                found.append(f"certificate_unused: the {port} port keeps its old certificates: {tls.reload_error}")
         cluster = self._storage.store.cluster
         has_store = self._service.no_store is None
         if has_store and (over := sorted(map(cluster.name_of, cluster.over_quota()))):

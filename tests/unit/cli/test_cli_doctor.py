@@ -35,6 +35,25 @@ def test_a_healthy_cluster_has_no_findings():
 
 
 @pytest.mark.parametrize(
+    ("days", "texts"),
+    [
+        ([(None, 9), (0.1, 9), (5, 9)], []),
+        ([(None, 0), (3.5, 0), (5, 0)], ["has had no backup for 3.5 days"]),
+        ([(None, 1), (None, 1), (None, 0)], []),
+        ([(None, 3), (None, 0), (None, 0)], ["has no backup from any of its members"]),
+        ([(5, 9), (5, 9), (None, None)], []),  # a member of version 0.4.0 may have given the newest one
+    ],
+)
+def test_a_missing_backup_is_noticed(days, texts):
+    """Each member reports the days since its last backup, and since its start."""
+    rows = [
+        {**one, "days_since_backup": backup, "days_since_start": start}
+        for one, (backup, start) in zip(HEALTHY, days, strict=True)
+    ]
+    assert [finding.text for finding in diagnose(rows, MEMBERS)] == texts
+
+
+@pytest.mark.parametrize(
     ("rows", "members", "text", "repair"),
     [
         ([*HEALTHY[:2], row(3, **SILENT)], MEMBERS, "does not answer: refused", "raftkv member remove n3"),
@@ -58,6 +77,8 @@ def test_a_healthy_cluster_has_no_findings():
         ([row(1, "leader", certificate_days_left=3.5)], MEMBERS, "ends in 3.5 days", "replace its files"),
         ([row(1, "leader", certificate_days_left=0.0)], MEMBERS, "ends today", "replace its files"),
         ([row(1, "leader", certificate_days_left=-1.0)], MEMBERS, "has ended", "replace its files"),
+        ([row(1, "leader", certificate_days_left=3, certificate_file="/ca.pem")], MEMBERS, "in /ca.pem", "For a CA"),
+        ([row(1, "leader", errors=["certificate_unused: x"])], MEMBERS, "certificate_unused", "before that member"),
         ([row(1, "leader", fsync_ms=412.5)], MEMBERS, "slow disk: an fsync of its log takes up to 412 ms", "iotop"),
         ([row(1, "leader", cpu_throttled_percent=60)], MEMBERS, "CPU quota in 60 % of the periods", "docker --cpus"),
         (
