@@ -91,11 +91,12 @@ def schema_text() -> str:
         resources=only(requests=quantities, limits=quantities, claims={"type": "array"}),
         nodeSelector={"type": "object", "additionalProperties": TEXT},
         tolerations={"type": "array", "items": toleration},
+        userId={"anyOf": [{"type": "integer", "minimum": 1, "maximum": 2**31 - 1}, {"const": "auto"}]},
         settings=of_settings(),
         tls=only(secretName=OPTIONAL_TEXT, clientCertificates=SWITCH),
         auth=only(loginSecretName=OPTIONAL_TEXT),
         monitoring=SWITCH,
-        backup=only(enabled=SWITCH, size=QUANTITY, keep=AGE, loginSecretName=OPTIONAL_TEXT),
+        backup=only(enabled=SWITCH, size=QUANTITY, className=OPTIONAL_TEXT, keep=AGE, loginSecretName=OPTIONAL_TEXT),
         # A parent chart passes these two to its dependencies.
         **{"global": {"type": "object"}, "enabled": SWITCH},
     )

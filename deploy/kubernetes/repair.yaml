@@ -1,5 +1,6 @@
 # A pod on the volume of raftkv-0, for `raftkv snapshot restore` and `raftkv recover` while the member does not run.
-# Set the image, the cluster's name and the claim to those of your cluster.
+# Set the image, the cluster's name and the claim to those of your cluster. The three ids must be those of its pods: on
+# OpenShift, delete them.
 apiVersion: v1
 kind: Pod
 metadata:

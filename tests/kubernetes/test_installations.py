@@ -91,6 +91,24 @@ class Namespace:
             if "deletionTimestamp" not in item["metadata"]
         }
 
+    def jobs(self) -> list[Object]:
+        items: list[Object] = json.loads(self.kubectl("get", "jobs", "-o", "json"))["items"]
+        return items
+
+    def set_ready(self, states: str) -> None:
+        """What the controller and the kubelets do. A character for each member: + is ready, - is not, ? has no pod."""
+        self.kubectl("delete", "pods", "--all")
+        spec = pod(self.objects()["StatefulSet raftkv"])["spec"]
+        spec["volumes"].append({"name": "data", "emptyDir": {}})
+        for number, state in enumerate(states):
+            if state != "?":
+                self.create({"kind": "Pod", "metadata": {"name": f"raftkv-{number}"}, "spec": spec})
+                self.set_status(f"pod/raftkv-{number}", conditions=[{"type": "Ready", "status": str(state == "+")}])
+        self.set_status("statefulset/raftkv", replicas=len(states), readyReplicas=states.count("+"))
+
+    def set_status(self, name: str, **status: object) -> None:
+        self.kubectl("patch", name, "--subresource=status", "--type=merge", "-p", json.dumps({"status": status}))
+
     def replicas(self) -> int:
         return int(self.kubectl("get", "statefulset", "raftkv", "-o", "jsonpath={.spec.replicas}"))
 
@@ -246,6 +264,8 @@ def test_settings_reach_the_member_as_they_were_written(here: Namespace, tmp_pat
         ("{settings: {join_user: 'a:b'}, auth: {loginSecretName: root}}", "join_user"),
         ("tls: {clientCertificates: true}", "tls.secretName"),
         ("{tls: {secretName: a, clientCertificates: true}, settings: {listen_metrics: '127.0.0.1:1'}}", "probes"),
+        ("userId: 0", "userId"),
+        ("userId: any", "userId"),
         ("backup: {keep: week}", "keep"),
         ("backup: {keep: 0}", "keep"),
         ("backup: {keep: 0d}", "keep"),
@@ -300,6 +320,90 @@ def test_the_backups_outlive_the_job_and_the_release(here: Namespace) -> None:
     assert "ownership" in here.refusal(*other)
     here.helm(*other, "--take-ownership")
     assert kept.items() <= identities(here.objects()).items()
+
+
+def test_a_job_mounts_the_claim_of_the_backups_until_it_is_bound(here: Namespace) -> None:
+    """`helm --wait` waits for claims, and many classes bind one only for a pod."""
+    upgrade = ("upgrade", "--install", "raftkv", CHART, "--set=backup.enabled=true")
+    for image in ("raftkv:wrong", "raftkv:right"):  # Kubernetes refuses to change a Job
+        here.helm(*upgrade, f"--set=image={image}")
+        (job,) = here.jobs()
+        assert container(job)["image"] == image
+    assert pod(job)["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "raftkv-backups"}
+    assert [mount["name"] for mount in container(job)["volumeMounts"]] == ["backups"]
+    assert run_raftkv(*container(job)["args"]).returncode == 0
+    here.set_status("pvc/raftkv-backups", phase="Bound")
+    here.helm(*upgrade)
+    assert not here.jobs()
+
+
+@pytest.mark.parametrize("server_side", ["true", "false"])
+def test_the_claim_of_the_backups_keeps_its_class(here: Namespace, server_side: str) -> None:
+    upgrade = ("upgrade", "--install", "raftkv", CHART, f"--server-side={server_side}", "--set=backup.enabled=true")
+    here.helm(*upgrade)  # in a cluster without a default class
+    here.helm(*upgrade, "--set=backup.className=cheap")
+    assert "set backup.className=cheap" in here.refusal(*upgrade, "--set=backup.className=fast")
+    here.helm(*upgrade)
+    assert here.objects()["PersistentVolumeClaim raftkv-backups"]["spec"]["storageClassName"] == "cheap"
+
+
+@pytest.mark.parametrize(("value", "expected"), [("auto", None), ("1000680000", 1000680000), ("null", 10001)])
+def test_the_ids_of_all_pods_can_be_chosen(here: Namespace, value: str, expected: int | None) -> None:
+    here.helm("install", "raftkv", CHART, values=f"{{userId: {value}, backup: {{enabled: true}}}}")
+    objects = here.objects()
+    for workload in (objects["StatefulSet raftkv"], objects["CronJob raftkv-backup"], *here.jobs()):
+        context = pod(workload)["spec"]["securityContext"]
+        assert [context.get(name) for name in ("runAsUser", "runAsGroup", "fsGroup")] == [expected] * 3
+
+
+@pytest.mark.parametrize(
+    ("allowed", "refused"),
+    [
+        (["+++", "++-", "--+"], {"-++": "raftkv-0.", "+?+": "raftkv-1."}),
+        (["-++++", "+-++-", "+++--"], {"-+?++": "raftkv-0, raftkv-2."}),
+    ],
+)
+def test_an_upgrade_that_costs_the_quorum_is_refused(here: Namespace, allowed: list[str], refused: Object) -> None:
+    """The highest pods are replaced first, so an upgrade can correct an image with which they do not start."""
+    upgrade = ("upgrade", "--install", "raftkv", CHART, f"--set=replicaCount={len(allowed[0])}")
+    here.helm(*upgrade)
+    for states in allowed:
+        here.set_ready(states)
+        here.helm(*upgrade)
+    for states, named in refused.items():
+        here.set_ready(states)
+        assert f"cost the quorum: {named}" in here.refusal(*upgrade)
+
+
+@pytest.mark.parametrize("server_side", ["true", "false"])
+def test_an_upgrade_can_repair_a_member_as_the_manual_says(here: Namespace, server_side: str) -> None:
+    here.helm("install", "raftkv", CHART, f"--server-side={server_side}")
+    here.set_ready("-++")
+    strategies = []
+    for line in block("Upgrade while a member is down").splitlines():
+        program, *words = (str(CHART) if word.startswith("deploy/") else word for word in shlex.split(line, True))
+        (here.helm if program == "helm" else here.kubectl)(*words)
+        members = here.objects()["StatefulSet raftkv"]
+        strategies.append(members["spec"]["updateStrategy"]["type"])
+    assert strategies == ["OnDelete", "OnDelete", "OnDelete", "RollingUpdate"]
+    assert container(members)["resources"]["limits"]["memory"] == "4Gi"
+
+
+def test_the_newest_backup_is_fetched_as_the_manual_says(here: Namespace, tmp_path: Path) -> None:
+    """The commands in the pod run on a local folder."""
+    here.helm("install", "raftkv", CHART, "--set=backup.enabled=true")
+    start, _, fetch, delete = block("Fetch a backup").splitlines()
+    here.kubectl("apply", "-f", str(PROJECT / start.split()[3]))
+    reader = json.loads(here.kubectl("get", "pod", fetch.split()[2], "-o", "json"))["spec"]
+    writer = pod(here.objects()["CronJob raftkv-backup"])["spec"]
+    assert (reader["volumes"], reader["securityContext"]) == (writer["volumes"][:1], writer["securityContext"])
+    (mount,) = reader["containers"][0]["volumeMounts"]
+    for end in ("1T000000Z.rkv", "2T000000Z.rkv", "3T000000Z-stale.rkv", "4T000000Z.rkv.part"):
+        (tmp_path / f"raftkv-2026-01-0{end}").write_text(end)
+    command = fetch.partition(" -- ")[2].replace(f"{mount['mountPath']}/", f"{tmp_path}/")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert (tmp_path / "backup.rkv").read_text() == "2T000000Z.rkv"
+    here.kubectl(*shlex.split(delete, comments=True)[1:])
 
 
 def test_an_upgrade_protects_the_backups_again_after_a_rollback(here: Namespace, old_chart: Path) -> None:

@@ -24,6 +24,8 @@ resources:
 # For the members and the backup job.
 nodeSelector: {}
 tolerations: []
+# The id of their user and group. `auto` leaves it to the cluster, as OpenShift requires.
+userId: 10001
 
 # Further settings by their names in docs/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
 # Choose cluster_name ("raftkv") at the start: only a restore changes it.
@@ -48,6 +50,7 @@ monitoring: false
 backup:
   enabled: false
   size: 100Gi  # each backup is as large as the data, and a week has 170
+  className: ""  # the default class of the cluster, if empty
   keep: 7d  # a number with s, m, h or d. A small one without a unit keeps that many backups
   # Another login than that of auth.loginSecretName, in the same form.
   loginSecretName: ""

@@ -1,6 +1,5 @@
-# Saves a backup every hour and keeps a week. Old backups are deleted only after a new one was saved, so the volume needs room
-# for 170 files of the size of the data: 100Gi is enough for 600Mi. Copy them to another place, too: this volume can be lost
-# with the cluster.
+# Saves a backup every hour and keeps a week. The volume needs room for 170 files of the size of the data: 100Gi is enough for
+# 600Mi. Copy them to another place, too: this volume can be lost with the cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

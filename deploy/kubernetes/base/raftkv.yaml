@@ -56,7 +56,7 @@ spec:
   serviceName: raftkv-peers
   # After `kubectl scale`, only `kubectl apply --server-side` refuses to stop the further members.
   replicas: 3
-  # All at once at the first start; updates still go one by one, each waiting for the one before to be ready.
+  # All at once at the first start; updates go one by one, but do not wait for a member that was down before.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: raftkv}

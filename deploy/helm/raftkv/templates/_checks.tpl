@@ -115,3 +115,43 @@
   {{- fail (printf "backup.size is %v, but the claim %s has %s, and can only grow, once it is bound: set backup.size=%s" (index . 1) $claim.metadata.name $size $size) -}}
 {{- end -}}
 {{- end -}}
+
+{{/* A claim that has a class keeps it. Takes the claim and backup.className. */}}
+{{- define "raftkv.checkBackupClass" -}}
+{{- $claim := index . 0 -}}
+{{- $old := $claim.spec.storageClassName -}}
+{{- if and $old (index . 1) (ne $old (index . 1)) -}}
+  {{- fail (printf "backup.className is %q, but the claim %s has %q, which Kubernetes cannot change: set backup.className=%s, or copy the backups to another place and delete the claim" (index . 1) $claim.metadata.name $old $old) -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+A rolling update replaces the pods from the highest number down, and waits for each. With the policy Parallel, it does not
+wait for pods with lower numbers. So those that are not ready are still missing when it stops the highest ready one.
+A cluster that has no quorum cannot lose it, and the upgrade may be its repair. Takes the installed StatefulSet.
+*/}}
+{{- define "raftkv.checkQuorum" -}}
+{{- $name := .metadata.name -}}
+{{- $replicas := int .spec.replicas -}}
+{{- $quorum := add1 (div $replicas 2) -}}
+{{- $ready := dig "status" "readyReplicas" 0 . | int -}}
+{{- if and (ge $ready $quorum) (lt $ready $replicas) (ne .spec.updateStrategy.type "OnDelete") -}}
+  {{- $unready := list -}}
+  {{- $missing := list -}}
+  {{- range until $replicas -}}
+    {{- $podName := printf "%s-%d" $name . -}}
+    {{- $isReady := false -}}
+    {{- range dig "status" "conditions" list (lookup "v1" "Pod" $.metadata.namespace $podName) -}}
+      {{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) -}}
+    {{- end -}}
+    {{- if $isReady -}}
+      {{- $missing = $unready -}}
+    {{- else -}}
+      {{- $unready = append $unready $podName -}}
+    {{- end -}}
+  {{- end -}}
+  {{- if and $missing (lt (sub $replicas (add1 (len $missing))) $quorum) -}}
+    {{- fail (printf "an upgrade can restart another member while these are not ready, which would cost the quorum: %s. Repair them first (`raftkv doctor`). If the upgrade is the repair, see docs/kubernetes.md, \"Upgrade while a member is down\"" (join ", " $missing)) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}

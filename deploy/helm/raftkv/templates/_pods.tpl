@@ -92,9 +92,12 @@ enableServiceLinks: false
 automountServiceAccountToken: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
+  {{- if ne (toString .Values.userId) "auto" }}
+  {{- $id := .Values.userId | default 10001 | int64 }}
+  runAsUser: {{ $id }}
+  runAsGroup: {{ $id }}
+  fsGroup: {{ $id }}
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
@@ -105,4 +108,31 @@ nodeSelector: {{- toYaml . | nindent 2 }}
 {{- with .Values.tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
+
+{{/* The template of a pod that mounts the claim of the backups, and ends at once. */}}
+{{- define "raftkv.bindPod" -}}
+metadata:
+  labels:
+    {{- include "raftkv.labels" . | nindent 4 }}
+    app.kubernetes.io/component: backup
+spec:
+  restartPolicy: Never
+  {{- include "raftkv.pod" . | nindent 2 }}
+  containers:
+    - name: bind
+      image: {{ .Values.image | quote }}
+      args: [--version]
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+        limits: {memory: 512Mi}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: backups, mountPath: /backup}
+  volumes:
+    - name: backups
+      persistentVolumeClaim: {claimName: {{ include "raftkv.name" . }}-backups}
 {{- end -}}

@@ -5,13 +5,15 @@ Charts up to 0.3.2 made the claim without the policy "keep". An upgrade that lef
 the release until it has the policy, also when backups are switched off.
 */}}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-backups" $name) }}
+{{- /* Kubernetes refuses to remove the class of a claim, so one that was named once stays in the manifest. */}}
+{{- $class := .Values.backup.className | default (dig "metadata" "annotations" "raftkv.io/class-name" "" $claim) }}
 {{- if and $claim .Values.backup.enabled }}
   {{- include "raftkv.checkBackupSize" (list $claim .Values.backup.size) }}
+  {{- include "raftkv.checkBackupClass" (list $claim $class) }}
 {{- end }}
 {{- if or .Values.backup.enabled (include "raftkv.hasUnprotectedBackups" .) }}
-# Saves a backup every hour and keeps a week. Old backups are deleted only after a new one was saved, so the volume needs room
-# for 170 files of the size of the data: 100Gi is enough for 600Mi. Copy them to another place, too: this volume can be lost
-# with the cluster.
+# Saves a backup every hour and keeps a week. The volume needs room for 170 files of the size of the data: 100Gi is enough for
+# 600Mi. Copy them to another place, too: this volume can be lost with the cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -20,8 +22,14 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    {{- with $class }}
+    raftkv.io/class-name: {{ quote . }}
+    {{- end }}
 spec:
   accessModes: [ReadWriteOnce]
+  {{- with $class }}
+  storageClassName: {{ quote . }}
+  {{- end }}
   resources:
     {{- if .Values.backup.enabled }}
     requests: {storage: {{ .Values.backup.size }}}
@@ -30,6 +38,19 @@ spec:
     {{- end }}
 {{- end }}
 {{- if .Values.backup.enabled }}
+{{- if ne (dig "status" "phase" "" $claim) "Bound" }}
+{{- $pod := include "raftkv.bindPod" . }}
+---
+# Many storage classes bind a claim only when a pod uses it, and `helm --wait` and Flux wait for that. This is no hook,
+# because hooks run after the wait. A Job cannot be changed, so its name changes with its pod.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-bind-{{ sha256sum $pod | trunc 8 }}
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+spec:
+  template: {{- $pod | nindent 4 }}
+{{- end }}
 ---
 apiVersion: batch/v1
 kind: CronJob

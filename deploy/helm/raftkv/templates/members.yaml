@@ -29,6 +29,7 @@
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- include "raftkv.checkRollingUpdate" (list . $settings) }}
   {{- include "raftkv.checkStorage" (list . $.Values.storage) }}
+  {{- include "raftkv.checkQuorum" . }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -101,7 +102,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ $replicas }}
-  # All at once at the first start; updates still go one by one, each waiting for the one before to be ready.
+  # All at once at the first start; updates go one by one, but do not wait for a member that was down before.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: {{ $name | quote }}}
