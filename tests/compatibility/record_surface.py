@@ -572,13 +572,17 @@ class StandIn:
         if name == "submit_all":  # it returns as many jobs as it is given
             return lambda jobs: [self.submit(job) for job in jobs]
         arrow, returns = self._members[name].rpartition(" -> ")[1:]
-        return (lambda *arguments, **options: self._answer(returns)) if arrow else self._answers.value(returns)
+        if not arrow:
+            return self._answers.value(returns)
+        return lambda *arguments, **options: self._answer(returns, options.get("finish"))
 
-    def _answer(self, returns):
+    def _answer(self, returns, finish):
         if isinstance(self._answers.error, signal.Signals):
             signal.raise_signal(self._answers.error)
         elif self._answers.error is not None:
             raise self._answers.error
+        if finish is not None:  # `backup` calls it after the last piece
+            finish()
         return self._answers.value(returns)
 
     def __enter__(self):
