@@ -94,7 +94,7 @@ def run(config: DaemonConfig) -> int:
             config = replace(config, limits=limits)
             try:
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                    return runner.run(_serve(config, directory))
+                    runner.run(_serve(config, directory))
             except RaftKVError as error:
                 _repair(error, config, directory)
                 raise
@@ -139,8 +139,8 @@ def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory
         os.execv(sys.executable, [sys.executable, "-P", "-m", "raftkv_cli", *sys.argv[1:]])
 
 
-async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
-    """Run the member. Returns only if there is none to run: otherwise the process exits here."""
+async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
+    """Run the member until the process exits here. Raises RaftKVError if it cannot start."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR2, cycle_level)
     # Threads release the interpreter lock after this time; by default, the event loop would wait 5 ms for it.
@@ -156,7 +156,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
                 *(config.name, config.name, config.advertise_peer, directory.path),
             )
             notify("READY=1")  # without it, systemd takes this end for a failure
-            return 0
+            _close_and_exit(directory)
         if membership is NoMembership.HAS_TO_JOIN:
             membership = await _join(config, directory)
         if config.found_without and membership.cluster_id:
@@ -167,8 +167,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         _tune_garbage_collection()
         await server.start()
         notify("READY=1")
-        ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        ends: list[asyncio.Future[Any]] = [member.removed, member.rejected, member.second_cluster]
+        await asyncio.wait([stopped, member.replica_loop.failed, *ends], return_when=asyncio.FIRST_COMPLETED)
         # A file that is gone causes all kinds of errors, and no repair must take them for damage.
         if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was
@@ -181,20 +181,31 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
                 log.error("the damaged data cannot be replaced: %s", refusal)
             print(f"raftkv serve: stopped after a fatal error: {error}", file=sys.stderr, flush=True)
             _exit(1)
-        if stopped.done() or member.removed.done():
+        if stopped.done():
             notify("STOPPING=1")
         await server.shut_down(loop.time() + SHUTDOWN_SECONDS)
         if member.directory_watch.loss:
             await hold_data(member, stopped)
             _exit(1)
-        if not member.rejected.done() or stopped.done():
-            # Everything is closed and on disk. Closing the loop could wait 10 s for a running name lookup.
-            directory.close()
-            _exit(0)
+        if member.second_cluster.done() and not stopped.done():
+            # Not an exit: after a restart by its supervisor, it would serve as soon as the other cluster is down.
+            log.error("%s", member.second_cluster.result())
+            async with Standby(config, member.tls.get("client"), member.second_cluster.result()):
+                await stopped
+        if stopped.done():
+            _close_and_exit(directory)
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
-        forget_membership(directory, membership)
+        # A removed member starts again, too: it may have been added again while it was down.
+        if member.rejected.done():
+            forget_membership(directory, membership)
+
+
+def _close_and_exit(directory: DataDirectory) -> NoReturn:
+    """Everything else is closed and on disk. Closing the loop could wait 10 s for a running name lookup."""
+    directory.close()
+    _exit(0)
 
 
 async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:

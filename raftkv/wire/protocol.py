@@ -145,6 +145,7 @@ def check_keep_alive(command: list[Any], leases_max: int) -> None:
 
 # A process that runs no member begins its refusals with one of these texts, and `raftkv doctor` recognizes them.
 WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
+SECOND_CLUSTER: Final = "this member was restored or recovered, and has found another cluster with its name"
 DIRECTORY_LOST: Final = "this member has lost its data directory"
 # What follows DIRECTORY_LOST if there is no saved backup.
 DIRECTORY_MOVED: Final = "Its files still exist"

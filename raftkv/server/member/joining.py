@@ -54,7 +54,7 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv.server.transport.addresses import split_address
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
+from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, SECOND_CLUSTER, hello_options
 
 log = logging.getLogger("raftkv.joining")
 
@@ -239,10 +239,7 @@ async def _find_cluster(config: DaemonConfig) -> str:
     """The first `join` address whose member belongs to a cluster; empty if there is none. Raises ClusterMismatch."""
 
     async def is_member(address: str) -> bool:
-        try:
-            async with asyncio.timeout(SEARCH_SECONDS_MAX):
-                answer = await _ask(address, config)
-        except _NO_ANSWER:
+        if (answer := await probe(address, config)) is None:
             return False
         if answer[0] == OK:
             return bool(answer[1].get("cluster_id"))
@@ -258,10 +255,7 @@ async def _find_cluster(config: DaemonConfig) -> str:
 async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
     """Whether an operator has added this removed member again: there is a record of it that has never started."""
     for address in config.join:
-        try:
-            async with asyncio.timeout(SEARCH_SECONDS_MAX):
-                answer = await _ask(address, config, [MEMBERS])
-        except _NO_ANSWER:
+        if (answer := await probe(address, config, [MEMBERS])) is None:
             continue
         if answer[0] == OK:
             return any(
@@ -276,6 +270,20 @@ async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
             )
             break
     return False
+
+
+async def probe(address: str, config: DaemonConfig, command: Command | None = None) -> Answer | None:
+    """The answer to the command, or without one to the HELLO. None if none comes within SEARCH_SECONDS_MAX."""
+    try:
+        async with asyncio.timeout(SEARCH_SECONDS_MAX):
+            return await _ask(address, config, command)
+    except _NO_ANSWER:
+        return None
+
+
+def is_second_cluster(answer: Answer) -> bool:
+    """Whether this is the refusal of a member that has found another cluster with its name (second_cluster.py)."""
+    return answer[0] != OK and error_of(answer).message.startswith(SECOND_CLUSTER)
 
 
 async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:
@@ -306,7 +314,7 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
             for request_id, asked in enumerate(commands, start=1):
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
-                if answer[0] != OK and answer[1] == Unreachable.code:
+                if answer[0] != OK and answer[1] == Unreachable.code and not is_second_cluster(answer):
                     # Its reason must not become part of this one's, or two members that wait would quote each other
                     # forever.
                     raise ConnectionRefusedError("the process there runs no member at present")

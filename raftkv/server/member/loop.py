@@ -135,6 +135,7 @@ class ReplicaLoop:
         self.on_housekeeping: Callable[[], None] = lambda: None
         self.before_first_election: Callable[[], None] = lambda: None  # may end `founding`, or stop this member
         self.founding: FoundingWait | None = None  # while it is set, the core gets neither ticks nor messages
+        self.may_elect = True  # while it is not set, the core gets no ticks
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -339,7 +340,7 @@ class ReplicaLoop:
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
             self._replica.compare_digests()
-            if self.founding is None:
+            if self.founding is None and self.may_elect:
                 self._raft.tick()
             self.leadership.tick()
             self._service.tick(monotonic_ms())

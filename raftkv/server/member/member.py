@@ -25,6 +25,7 @@ from raftkv.server.member.peer_registry import PeerRegistry
 from raftkv.server.member.quorum_report import QuorumReporter
 from raftkv.server.member.raft_trace import log_decisions
 from raftkv.server.member.recent import RecentSamples
+from raftkv.server.member.second_cluster import find_second_cluster, known_addresses
 from raftkv.server.member.startup import open_state
 from raftkv.server.raft.config import RaftConfig, SavedState
 from raftkv.server.raft.node import Raft
@@ -58,7 +59,8 @@ class Member:
     """The parts of a member, connected to each other. They are public: server, status and metrics use them.
 
     `removed` is resolved when it was removed from the cluster. `rejected`: it was about to found a cluster that exists
-    already, has no data of it, and could join it.
+    already, has no data of it, and could join it. `second_cluster`, with the reason: it must not serve beside another
+    cluster with its name.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class Member:
         self._loop = loop
         self.removed: asyncio.Future[None] = loop.create_future()
         self.rejected: asyncio.Future[None] = loop.create_future()
+        self.second_cluster: asyncio.Future[str] = loop.create_future()
         self._is_whole = False  # it was ready since the start
         peer_port_tls, client_port_tls = peer_tls(config), client_tls(config)
         ports = {"client": client_port_tls, "peer": None if peer_port_tls is None else peer_port_tls.contexts}
@@ -106,9 +109,12 @@ class Member:
         if self.founding is not None:
             self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
             self._check_founding()  # it may have no other member to wait for
+        elif self.membership.is_restored and self._is_only_voter():
+            self.replica_loop.may_elect = False
+            self._cluster_search = self._loop.create_task(self._search_second_cluster())
 
     def stop_cluster_search(self) -> None:
-        """Stop asking the `join` addresses for a cluster, as a member does while it waits for the other founders."""
+        """Stop asking other addresses for a cluster, as a founder does while it waits, and a restored member."""
         if self._cluster_search is not None:
             self._cluster_search.cancel()
 
@@ -292,6 +298,21 @@ class Member:
         return bool(
             self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before
         )
+
+    def _is_only_voter(self) -> bool:
+        return self.raft.configuration.voters == {self.membership.node_id}
+
+    async def _search_second_cluster(self) -> None:
+        def allow_election() -> None:
+            self.replica_loop.may_elect = True
+
+        addresses, cluster_id = known_addresses(self.config, self.directory.path), self.storage.store.cluster_id
+        if reason := await find_second_cluster(
+            self.config, addresses, cluster_id, on_none_found=allow_election, is_only_voter=self._is_only_voter
+        ):
+            self.second_cluster.set_result(reason)
+        else:
+            allow_election()
 
     def _set_founding(self, founding: FoundingWait | None) -> None:
         self.peer_registry.founding = self.replica_loop.founding = founding

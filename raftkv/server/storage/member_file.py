@@ -3,6 +3,7 @@
 `member.json` is created with the directory. It has the member's name, its random incarnation and the initial cluster,
 which is used until the log has the cluster's own records. `peers.json` has the first incarnation seen of every other
 member. A member that returns with another incarnation has lost its disk, and is refused: see server/member/joining.py.
+After a restore or a recovery, `store/former_members.json` has the client addresses of the old cluster's members.
 """
 
 import hashlib
@@ -17,6 +18,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
 _POSITIVE_63_BITS = (1 << 63) - 1
+_FORMER_MEMBERS = Path("store", "former_members.json")  # in a folder that is replaced together with the data
 
 
 def node_id_of(cluster_name: str, name: str) -> NodeId:
@@ -47,6 +49,11 @@ class Membership:
         incarnation = secrets.randbits(63) or 1
         return cls(cluster_name, name, node_id_of(cluster_name, name), incarnation, dict(initial_cluster))
 
+    @property
+    def is_restored(self) -> bool:
+        """Whether a restore or a recovery has made this member. One that has joined knows the ids of others, too."""
+        return list(self.ids) == [self.name]
+
     def peers(self) -> dict[NodeId, tuple[str, str]]:
         """Name and peer address of every initial member by id, this one included."""
         return {
@@ -76,6 +83,19 @@ def load_membership(directory: Path) -> Membership | None:
 def save_membership(directory: Path, membership: Membership) -> None:
     """Write `member.json` durably."""
     json_files.write(directory / "member.json", asdict(membership))
+
+
+def save_former_addresses(directory: Path, addresses: list[str]) -> None:
+    """Write the client addresses of the cluster that this data is from, durably."""
+    json_files.write(directory / _FORMER_MEMBERS, addresses)
+
+
+def load_former_addresses(directory: Path) -> list[str]:
+    """The client addresses of the cluster that this data is from; empty if they were not saved or cannot be read."""
+    try:
+        return [str(address) for address in json_files.read(directory / _FORMER_MEMBERS)]
+    except (OSError, ValueError, TypeError):
+        return []
 
 
 class Incarnations:
