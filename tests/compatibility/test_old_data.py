@@ -162,7 +162,11 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
         (node,) = cluster.nodes
         member = ("--name", node.name, "--cluster-name", "new")
         snapshot("restore", str(tmp_path / "backup-etcd.db"), "--data-dir", str(tmp_path / "other"), *member)
-        snapshot("restore", str(tmp_path / "backup.rkv"), "--data-dir", str(node.data_directory), *member)
+        place = ("--data-dir", str(node.data_directory), "-o", "json")
+        revision = json.loads(snapshot("restore", str(tmp_path / "backup.rkv"), *place, *member))["revision"]
+        # The first revision of a restored cluster depends on the time.
+        assert revision > expected["keys"]["revision"]
+        expected["keys"]["revision"], expected["content hash"][1] = revision, str(revision)
         cluster.start()
         asked = [name for name in questions.QUESTIONS if name in expected]
         assert as_json(questions.ask(node.client_endpoint, asked)) == expected

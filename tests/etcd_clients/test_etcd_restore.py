@@ -274,10 +274,19 @@ def test_status_describes_it_and_its_revision_is_that_of_the_compaction(snapshot
 
 def test_an_older_snapshot_gives_out_no_revision_again(snapshot, target, api):
     document, _ = restored(snapshot, target, "--raise-revision")
-    assert document["revision"] == 402 + REVISION_STEP
+    assert document["revision"] > 402 + REVISION_STEP
     ours = api(target["n1"])
     assert ours(RANGE, rpc_range(count_only=True)).count == 199
     assert "compacted" in ours(RANGE, rpc_range(revision=402))[1]
+
+
+def test_the_revision_is_kept_unless_the_replaced_data_has_a_higher_one(snapshot, tmp_path):
+    def revision_after(*flags):
+        place = ("--data-dir", str(tmp_path / "n1"), "--name", "n1", "--replace", "-o", "json")
+        return json.loads(run_raftkv("snapshot", "restore", str(snapshot), *place, *flags).stdout)["revision"]
+
+    assert [revision_after(), revision_after()] == [402, 402]
+    assert revision_after("--raise-revision") < revision_after()
 
 
 def test_a_restore_that_was_killed_can_run_again(snapshot, tmp_path):

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+import shutil
 import socket
 import time
 import zlib
@@ -18,6 +19,7 @@ from raftkv.server.store.backup import BackupWriter
 from raftkv.wire.protocol import BACKUP_OPEN
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.compatibility.protocols import gateway
 
 from .harness.bulk import put_all
 from .in_process import run_in_process
@@ -142,7 +144,8 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     )
     assert made.returncode == 0, made.stderr
     assert json.loads(made.stdout)["source_cluster_name"] == found["cluster_name"] != "second"
-    assert json.loads(made.stdout)["revision"] == token + 10**9
+    first_revision = json.loads(made.stdout)["revision"]
+    assert first_revision > token + 10**9
     cluster.nodes[:] = [node]
     cluster.cluster_name = "second"
     node.start()
@@ -152,13 +155,42 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
         assert kv.get("later") is None
         with pytest.raises(Compacted):
             kv.range("lock", revision=token)
-        assert kv.put("lock", "again").revision > token + 10**9
+        assert kv.put("lock", "again").revision == first_revision + 1
     assert node.status()["cluster_id"] != found["cluster_id"]
     second = cluster.add_node("r2", join=node.client_endpoint)
     second.start()
     second.wait_ready()
     wait_until(lambda: all_vote(node), "r2 to vote", deadline_s=20)
     cluster.wait_applied_equal()
+
+
+def test_nothing_of_an_earlier_cluster_is_valid_after_a_restore(make_cluster, tmp_path):
+    """The same file is restored twice, and the data of the first restore is gone by then."""
+    cluster = make_cluster(size=1).start()
+    (node,), file = cluster.nodes, str(tmp_path / "backup.rkv")
+
+    def renewed_s(lease_id):
+        """As a client of etcd sees it."""
+        answer = json.loads(gateway(node.client_endpoint, "lease/keepalive", {"ID": lease_id}))
+        return int(answer["result"].get("TTL", 0))
+
+    with raftkv.Client(node.client_endpoint) as kv:
+        saved = kv.lease_grant(600).id
+        tokens = [kv.put("lock", "held", lease=saved).revision]
+    assert snapshot("save", file, "--endpoints", node.client_endpoint).returncode == 0
+    leases = [saved]
+    for _ in range(2):
+        node.kill()
+        shutil.rmtree(node.data_directory)
+        assert snapshot("restore", file, "--data-dir", str(node.data_directory), "--name", node.name).returncode == 0
+        cluster.start()
+        with raftkv.Client(node.client_endpoint) as kv:
+            new = kv.lease_grant(600).id
+            assert [renewed_s(lease_id) for lease_id in (*leases, new)] == [0] * len(leases) + [600]
+            assert kv.get("lock") == b"held", "others wait for its TTL, within which the holder stops"
+            leases.append(new)
+            tokens.append(kv.put("token", "").revision)
+    assert tokens == sorted(set(tokens))
 
 
 def test_without_a_quorum_there_is_only_a_stale_backup(cluster, tmp_path):

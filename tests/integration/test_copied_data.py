@@ -4,6 +4,8 @@ import shutil
 
 import pytest
 
+from raftkv.server.storage.member_file import save_former_addresses
+from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
@@ -35,7 +37,10 @@ def test_a_copied_data_directory_is_started_beside_the_original(cluster):
 
 
 def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster):
-    """It is a second cluster with old data at a known address: not healthy, and named on both sides."""
+    """It is a second cluster with old data at a known address, and does not serve.
+
+    If it knows no address of the others, it is not healthy, and named on both sides.
+    """
     victim = cluster.followers()[0]
     backup = str(cluster.directory / "backup.rkv")
     assert run_raftkv("--endpoints", victim.client_endpoint, "snapshot", "save", backup).returncode == 0
@@ -44,6 +49,9 @@ def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster):
         *("snapshot", "restore", backup, "--replace", "--data-dir", str(victim.data_directory), "--name", victim.name)
     )
     assert restored.returncode == 0, restored.stderr
+    victim.start().wait_logged(SECOND_CLUSTER)
+    assert victim.terminate() == 0
+    save_former_addresses(victim.data_directory, [])
     victim.start()
     others = cluster.others(victim)
     wait_until(lambda: "expect their member here" in errors_of(victim), "the second cluster to be named", deadline_s=20)

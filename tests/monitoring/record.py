@@ -427,6 +427,7 @@ def second_cluster(trouble: str) -> None:
         node.terminate()
         place = ("--data-dir", str(node.data_directory), "--name", node.name)
         _run("snapshot", "restore", backup, "--replace", *place)
+        (node.data_directory / "store" / "former_members.json").unlink()  # or it finds the others, and does not serve
         node.start()
         recorder.scrape(5 * MINUTE)
         recorder.mark()

@@ -254,12 +254,15 @@ def restore(call: Call) -> None:
     }
     serve = f"raftkv serve --name {member.name} --data-dir {data_dir} --cluster-name {member.cluster_name} ..."
     lines = [f"{member.name} is a new cluster {member.cluster_name!r} at revision {done.revision}: {serve}"]
-    if done.source_cluster is None and not call.flag("--raise-revision"):
+    if done.keeps_revision:
         lines.append("It goes on at etcd's revision. If etcd had writes after this file, use --raise-revision")
+    elif done.source_cluster is None and not call.flag("--raise-revision"):
+        lines.append("The replaced data had a higher revision than this file, so --raise-revision was applied")
     elif done.source_cluster not in (None, member.cluster_name):
         lines.append(f"The backup is of another cluster, {done.source_cluster!r}")
     if done.limits_raised:
         lines.append(f"Limits were raised to fit the data: {' '.join(starmap(show_limit, done.limits_raised.items()))}")
+    lines.append("Restore on no other machine: the other members start with empty data directories, and join this one")
     if done.backup:
         lines.append(f"The old data is in {done.backup}")
     call.show(document, lines)
@@ -295,8 +298,8 @@ VERB = Verb(
         "It takes the first of --endpoints whose\n"
         "member a quorum confirms to be current. status FILE verifies a saved file and describes its content.\n"
         "restore FILE creates a data directory for a new cluster with one member; others can then --join it. "
-        "The revision is raised\n"
-        "by 10^9, so that fencing tokens of the old cluster are not valid in the new one.\n"
+        "Its revision is above\n"
+        "those of earlier clusters, so that no fencing token is given out twice.\n"
         "status and restore also read a snapshot of etcd, or member/snap/db of a stopped etcd. "
         "Its revision, history,\n"
         "leases and users are kept."

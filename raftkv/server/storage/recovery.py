@@ -9,18 +9,19 @@ be used (`keep_log`). The new data is built inside of the old directory and take
 import contextlib
 import secrets
 import shutil
+import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Iterator, Mapping, Sequence
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.common.units import Index, Revision, Term
-from raftkv.errors import ConfigError, Corruption, NoSpace
+from raftkv.errors import ConfigError, Corruption, NoSpace, RaftKVError
 from raftkv.server.raft.configurations import decode_configuration
 from raftkv.server.raft.messages import Configuration, HardState, SnapshotMeta
 from raftkv.server.storage import audit_notes, json_files
 from raftkv.server.storage.data_directory import DataDirectory
-from raftkv.server.storage.member_file import Membership, load_membership, save_membership
+from raftkv.server.storage.member_file import Membership, load_membership, save_former_addresses, save_membership
 from raftkv.server.storage.replacement import (
     BUILDING_NAME,
     ENTRIES,
@@ -33,7 +34,7 @@ from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
-from raftkv.server.store.meta import load_cluster
+from raftkv.server.store.meta import load_cluster, load_state
 from raftkv.server.store.new_cluster import reset_to_new_cluster
 from raftkv.server.store.snapshot import write
 from raftkv.server.store.store import Store
@@ -62,6 +63,7 @@ class Survivor:
     members: list[tuple[str, str]]
     voters: int
     last_index: Index
+    last_term: Term  # of the entry at `last_index`
     commit_index: Index
     revision: Revision
     has_data: bool
@@ -83,6 +85,7 @@ class Recovery:
     limits_raised: Mapping[str, int] = field(default_factory=dict)  # so that the data of etcd fits
     notes: Sequence[str] = ()  # what the operator should know about the data
     size_bytes: int = 0  # of the restored store, as its quota counts it
+    keeps_revision: bool = False  # it goes on at the revision of etcd
 
 
 def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
@@ -90,6 +93,7 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
     with _opened(path, keep_log) as (membership, directory):
         store, store_loss = _open_usable_store(directory, membership, limits, keep_log)
         stored_index = store.applied_index
+        last = store.applied_term, stored_index
         try:
             recovered = _read_log(directory, membership, store) if keep_log else None
             if recovered and not store.cluster_id:
@@ -98,6 +102,11 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 _apply_rest(in_memory, recovered, limits)
                 store.close()
                 store = Store.open(in_memory, limits)
+            if recovered:
+                log_term = recovered.entries[-1].term if recovered.entries else recovered.log_start_term
+                # The store is ahead of the log if the process ended while it installed a snapshot.
+                last = max(last, (log_term, recovered.log_start_index + len(recovered.entries)))
+            last_term, last_index = last
             members = [(member["name"], member["address"]) for member in store.members()]
             configuration = decode_configuration(store.configuration) if store.configuration else None
             voters = configuration.voters if configuration else membership.peers().keys()
@@ -105,7 +114,8 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 membership,
                 [(name, address) for name, address in members if name != membership.name],
                 len(voters),
-                recovered.log_start_index + len(recovered.entries) if recovered else stored_index,
+                last_index,
+                last_term,
                 max(recovered.hard_state.commit, stored_index) if recovered else stored_index,
                 store.revision,
                 has_data=store.cluster_id != 0,
@@ -271,7 +281,7 @@ def _build(
             _apply_rest(keyspace, recovered, limits)
         if not load_cluster(keyspace, Settings()).cluster_id:
             raise no_data_error(old.path, keep_log=keep_log)
-        _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)
+        _reset_to_new_cluster(keyspace, fresh, new, limits, keep_users=keep_users)
         store = Store.open(keyspace, limits)
         index, term, revision = store.applied_index, store.applied_term, store.revision
     finally:
@@ -350,20 +360,33 @@ def restore(
     a directory that is not empty, NoSpace. The cluster has the limits of the backup; `at_least` raises some, or
     InvalidRequest says why not.
 
-    A file of etcd keeps its revision and history, unless `raises_revision`, and the cluster gets limits that fit it.
+    A file of etcd keeps its revision and history, unless `raises_revision` or the replaced data has a higher revision.
+    The cluster gets limits that fit it.
     """
     if path.exists() and not replaces and not _has_no_member(path):
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
     # The file is verified first, so one that is refused leaves no directory behind.
-    with open_source(backup, limits, with_users=keep_users) as source, contextlib.closing(DataDirectory(path)):
+    with open_source(backup, limits, with_users=keep_users) as source, contextlib.closing(DataDirectory(path)) as old:
+        replaced_revision = _revision_in(old, limits)
         node_id = secrets.randbits(63) or 1
         cluster = cluster_name or source.cluster_name
         new = Membership(cluster, name, node_id, secrets.randbits(62) or 1, {name: ""}, ids={name: node_id})
         keeps_revision = source.is_etcd and not raises_revision
         with _building(path) as fresh:
-            recovery = _extract(source, fresh, new, limits, keep_users, at_least or {}, keeps_revision)
+            recovery = _extract(
+                source, fresh, new, limits, keep_users, at_least or {}, keeps_revision, replaced_revision
+            )
             audit_notes.leave(path, fresh.path, "restore", backup, revision=recovery.revision, keep_users=keep_users)
         return replace(recovery, backup=begin_replacement(path))
+
+
+def _revision_in(directory: DataDirectory, limits: Limits) -> Revision:
+    """The revision of the store of a stopped member; 0 if it has none, or one that cannot be read."""
+    with contextlib.suppress(RaftKVError, OSError):
+        if _has_store_file(directory):
+            with contextlib.closing(_open_store(directory, limits)) as store:
+                return store.revision
+    return 0
 
 
 def _has_no_member(path: Path) -> bool:
@@ -380,12 +403,21 @@ def _extract(
     keep_users: bool,
     at_least: Mapping[str, int],
     keeps_revision: bool,
+    replaced_revision: Revision,
 ) -> Recovery:
     raised = {name: max(needed, at_least.get(name, 0)) for name, needed in source.limits_needed.items()}
     source.write_store(fresh.store_file)
     with contextlib.closing(LmdbKeyspace.open(str(fresh.store_file), limits)) as keyspace:
+        keeps_revision = keeps_revision and replaced_revision <= load_state(keyspace).revision
         _reset_to_new_cluster(
-            keyspace, new, limits, keep_users=keep_users, at_least={**at_least, **raised}, keeps_revision=keeps_revision
+            keyspace,
+            fresh,
+            new,
+            limits,
+            keep_users=keep_users,
+            at_least={**at_least, **raised},
+            keeps_revision=keeps_revision,
+            replaced_revision=replaced_revision,
         )
         store = Store.open(keyspace, limits)
         size_bytes = store.db_size_in_use_bytes
@@ -402,18 +434,23 @@ def _extract(
         limits_raised=raised,
         notes=source.notes,
         size_bytes=size_bytes,
+        keeps_revision=keeps_revision,
     )
 
 
 def _reset_to_new_cluster(
     keyspace: LmdbKeyspace,
+    fresh: DataDirectory,
     new: Membership,
     limits: Limits,
     *,
     keep_users: bool,
     at_least: Mapping[str, int] | None = None,
     keeps_revision: bool = False,
+    replaced_revision: Revision = 0,
 ) -> None:
+    former = load_cluster(keyspace, Settings()).members.values()
+    save_former_addresses(fresh.path, [member["address"] for member in former if member["address"]])
     reset_to_new_cluster(
         keyspace,
         settings_of(limits.with_etcd_values()),
@@ -425,4 +462,6 @@ def _reset_to_new_cluster(
         keep_users=keep_users,
         at_least=at_least,
         keeps_revision=keeps_revision,
+        replaced_revision=replaced_revision,
+        now_us=time.time_ns() // 1000,
     )

@@ -1,9 +1,10 @@
 """Turns a store into the first state of a new cluster, for a forced recovery and for restoring a backup.
 
-The new cluster has one member and a new id, so that members of the old cluster are not accepted. Its revision is far
-above any that the old cluster can have reached, and everything before is compacted. So no watch continues with a gap,
-and fencing tokens of the old cluster are never valid again. Sessions are deleted, because the answers that they keep
-may not match the recovered data. Only a state that has all writes of the old cluster may keep its revision.
+The new cluster has one member and a new id, so that members of the old cluster are not accepted. Its revision is
+above any that an earlier cluster can have reached, and everything before is compacted. So no watch continues with a
+gap, and no fencing token is given out twice. Sessions are deleted, because the answers that they keep may not match the
+recovered data, and leases are marked as restored. Only a state that has all writes of the old cluster may keep its
+revision, and its leases as they are.
 """
 
 from typing import Final, Mapping
@@ -12,7 +13,8 @@ from raftkv.common.units import NodeId, Revision
 from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import Configuration
 from raftkv.server.store.auth.users import auth_keys
-from raftkv.server.store.keyspace.keyspace import META, SESSIONS, Keyspace, TableChange
+from raftkv.server.store.keyspace.keyspace import LEASES, META, SESSIONS, Keyspace, TableChange
+from raftkv.server.store.leases.leases import load_leases
 from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
 from raftkv.wire.limit_changes import changed
 from raftkv.wire.settings import Settings
@@ -34,12 +36,15 @@ def reset_to_new_cluster(
     keep_users: bool = True,
     at_least: Mapping[str, int] | None = None,
     keeps_revision: bool = False,
+    replaced_revision: Revision = 0,
+    now_us: int = 0,
 ) -> None:
     """Make the committed state of `keyspace` that of a new cluster with one member, durably.
 
     No other code may use it meanwhile. `settings` are used only if the state has none. `address` is the member's peer
     address. Without `keep_users` all users and roles are deleted, and authentication is off. `at_least` raises those
     limits of the cluster that are lower. Raises InvalidRequest if `raftkv limits set` would refuse that.
+    `replaced_revision` is that of the data that this state replaces, and `now_us` the time since 1970.
     """
     state = load_state(keyspace)
     cluster = load_cluster(keyspace, settings)
@@ -47,9 +52,13 @@ def reset_to_new_cluster(
     if raised := {name: value for name, value in (at_least or {}).items() if value > current.get(name, value)}:
         cluster.settings = changed(cluster.settings, raised)
         state.format = cluster.format = max(cluster.format, TEAMS_FORMAT)
+    leases = load_leases(keyspace)
     if not keeps_revision:
-        state.revision += REVISION_STEP
-        state.compact_revision = state.revision
+        state.revision = state.compact_revision = _beyond(max(state.revision, replaced_revision), now_us)
+        # Lease ids are derived from the index. With the old one, a new lease would get the id of one that was granted
+        # after the backup, whose holder could then renew it.
+        state.applied_index = _beyond(state.applied_index, now_us)
+        leases.mark_as_restored()
     cluster.reset_to_new_cluster(
         cluster_id, cluster_name, node_id, name, address, encode_configuration(Configuration(frozenset({node_id})))
     )
@@ -66,6 +75,16 @@ def reset_to_new_cluster(
                 [] if keep_users else auth_keys(keyspace),
             ),
             TableChange(SESSIONS, [], sessions),
+            TableChange(LEASES, leases.take_changes().puts()),
         ]
     )
     keyspace.renew()
+
+
+def _beyond(known: int, now_us: int) -> int:
+    """A revision or index that no earlier cluster has reached, given the highest one that is known.
+
+    Other clusters may have been made from the same data, and may have left no trace. Each of them began at its own
+    time in microseconds, and has counted more slowly than the clock since. A clock that is behind the data is wrong.
+    """
+    return now_us if now_us > max(known, REVISION_STEP) else known + REVISION_STEP

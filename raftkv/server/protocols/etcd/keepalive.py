@@ -135,8 +135,16 @@ class _Batch:
     takes_answers = True
 
     def send(self, caller: Caller, deadline_ms: Milliseconds) -> None:
-        command = builders.keep_alive([request.message.ID for request in self.requests])
+        command = builders.keep_alive([self._renewable(request.message.ID) for request in self.requests])
         self.api.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
+
+    def _renewable(self, lease_id: int) -> int:
+        """The id to renew: for a restored lease 0, which the leader answers as a lease that has ended.
+
+        Clients of etcd do not compare cluster ids. Only this tells them that their locks may be gone.
+        """
+        lease = self.api.view.leases.get(lease_id)
+        return 0 if lease is not None and lease.is_restored else lease_id
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         (answer,) = answers

@@ -4,7 +4,8 @@ A lease has a granted TTL and a remaining time that a new leader grants it. Both
 Lessor (replica/lessor.py) knows how much time has passed. It stores that here as checkpoints, so this module never
 expires a lease itself. Leases and attachments are kept in memory. Each commit writes the changes to table LEASES:
 
-    id (i64)               -> [ttl_ms, remaining_ms], and since TEAMS_FORMAT the user who was granted it, if any
+    id (i64)               -> [ttl_ms, remaining_ms], and since TEAMS_FORMAT the user who was granted it, if any;
+                              or [ttl_ms, remaining_ms, user, true]: it is restored
     id (i64) + user key    -> empty: the key is attached
 """
 
@@ -34,9 +35,10 @@ class Lease:
 
     `keys`: the attached keys. `remaining_ms`: the time that a new leader grants it, from the start of its leadership.
     `user`: who was granted it, or "". Unless it `stores_user`, a member forgets that when it restarts.
+    `is_restored`: it was granted before a restore or a recovery, which may have lost some of its keys.
     """
 
-    __slots__ = ("keys", "remaining_ms", "stores_user", "ttl_ms", "user")
+    __slots__ = ("is_restored", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
 
     def __init__(
         self, ttl_ms: Milliseconds, remaining_ms: Milliseconds, user: str = "", stores_user: bool = True
@@ -46,9 +48,13 @@ class Lease:
         self.ttl_ms = ttl_ms
         self.remaining_ms = remaining_ms
         self.keys = SortedKeys()
+        self.is_restored = False
 
     def record(self) -> tuple[Any, ...]:
         """What is stored of it."""
+        if self.is_restored:
+            # Version 0.4.0 reads the fourth item as `stores_user`, which is true for every lease that it loads.
+            return self.ttl_ms, self.remaining_ms, self.user, True
         if self.user and self.stores_user:
             return self.ttl_ms, self.remaining_ms, self.user
         return self.ttl_ms, self.remaining_ms
@@ -153,6 +159,12 @@ class Leases:
             items_max -= 1 + len(self._leases.popitem()[1].keys)
         return not self._leases
 
+    def mark_as_restored(self) -> None:
+        """Mark all leases, for the first state of a new cluster."""
+        for lease_id, lease in self._leases.items():
+            lease.is_restored = True
+            self._leases_changed[lease_id] = lease.record()
+
     # Apply.
 
     def grant(self, lease_id: int, ttl_ms: Milliseconds, user: str = "", stores_user: bool = False) -> None:
@@ -218,8 +230,10 @@ def load_leases(keyspace: Keyspace) -> Leases:
         for name, data in window.items:
             (lease_id,) = _ID.unpack_from(name)
             if len(name) == _ID.size:  # a lease sorts before its attachments
-                held[lease_id] = Lease(*msgpack.unpackb(data))
-                leases.by_user.add(held[lease_id].user, 1)
+                items = msgpack.unpackb(data)
+                lease = held[lease_id] = Lease(*items[:3])
+                lease.is_restored = len(items) > 3
+                leases.by_user.add(lease.user, 1)
             else:
                 held[lease_id].keys.add(name[_ID.size :])
         start = window.resume
