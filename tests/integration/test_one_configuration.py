@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
@@ -19,6 +20,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 from .harness.bulk import put_all
 from .harness.ledger import check_everywhere
 from .harness.workload import LibraryWorkload
+from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 
@@ -251,6 +253,40 @@ def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(mak
     removed.wait_ready()
     wait_voters(cluster, "n1", "n2", "n3")
     cluster.wait_applied_equal()
+    # Now it is removed while it is down, and learns that only at its next start.
+    assert removed.terminate() == 0
+    command(cluster, "member", "remove", removed.name)
+    command(cluster, "member", "add", removed.name, removed.peer_endpoint)
+    removed.start()
+    wait_voters(cluster, "n1", "n2", "n3")
+    cluster.wait_applied_equal()
+
+
+def test_a_backup_that_is_restored_on_each_machine_does_not_split_the_cluster(make_cluster):
+    """As etcd requires it. The members start at the same time, and then the operator follows their advice."""
+    cluster = with_settings_of("compose", make_cluster()).start()
+    backup = str(cluster.directory / "backup.rkv")
+    command(cluster, "put", "saved", "1")
+    command(cluster, "snapshot", "save", backup)
+    for node in cluster.nodes:
+        node.kill()
+        place = ("--data-dir", str(node.data_directory), "--name", node.name, "--replace")
+        assert run_in_process("snapshot", "restore", backup, *place, environment={}).returncode == 0
+    for node in cluster.nodes:
+        node.start()
+
+    def refusing() -> list[Node]:
+        return [node for node in cluster.nodes if SECOND_CLUSTER in node.http_get("/readyz")[1]]
+
+    wait_until(lambda: len(refusing()) >= 2, "all members but one at most to refuse", deadline_s=30)
+    assert "move their data directories aside" in doctor(cluster)
+    chosen = refusing()[0]
+    for node in cluster.others(chosen):
+        lose_disk(node)
+    assert chosen.terminate() == 0
+    cluster.start()
+    wait_voters(cluster, "n1", "n2", "n3")
+    assert command(cluster, "get", "saved") == "1\n"
 
 
 def test_a_backup_is_restored(make_cluster):

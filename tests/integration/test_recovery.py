@@ -17,6 +17,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.recovery import contents
 from raftkv.server.wal.wal import Wal
+from raftkv.wire.protocol import SECOND_CLUSTER
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
@@ -187,6 +188,11 @@ def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster):
     for node in old:
         node.start()
     cluster.leader(old)  # they are a majority of the old cluster, and go on being that one
+    survivor.daemon.wait_logged(SECOND_CLUSTER)  # two clusters would take writes
+    for node in cluster.nodes:
+        node.kill()
+    survivor.start()
+    survivor.wait_ready()
     with raftkv.Client(survivor.client_endpoint) as kv:
         assert [member.name for member in kv.members()] == [survivor.name]
         check_recovered(kv)
@@ -194,6 +200,25 @@ def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster):
     status = survivor.status()
     assert status is not None
     assert status["leader"] == survivor.name
+
+
+def test_the_survivor_that_is_behind_is_refused(cluster):
+    (behind, ahead), leader = cluster.followers(), cluster.leader()
+    cluster.wait_applied_equal()
+    assert behind.terminate() == 0
+    with raftkv.Client(leader.client_endpoint) as kv:
+        kv.put("missed", "by one")
+    leader.kill()
+    status = ahead.status()
+    end = f"index {status['last_index']} of term {status['last_term']}"
+    refused = recover(behind.data_directory, "--yes")
+    assert refused.returncode == 1 and f"{ahead.name} at {ahead.client_endpoint} has a newer log" in refused.stderr
+    assert end in refused.stderr
+    forced = recover(behind.data_directory, "--yes", "--force")
+    assert forced.returncode == 0 and "are lost" in forced.stderr
+    behind.start().wait_logged(SECOND_CLUSTER)  # the other survivor still runs
+    assert ahead.terminate() == 0
+    assert end in run_in_process("doctor", "--data-dir", str(ahead.data_directory), environment={}).stdout.decode()
 
 
 def test_a_cluster_that_lives_is_left_alone(cluster):

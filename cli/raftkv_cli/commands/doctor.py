@@ -198,7 +198,8 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         else:
             Incarnations(path)  # raises Corruption if its file is damaged
             survivor = inspect_survivor(path, DEFAULT_LIMITS)
-            subject = f"{path}: {membership.name}, log up to index {survivor.last_index}, revision {survivor.revision}"
+            end = f"index {survivor.last_index} of term {survivor.last_term}"
+            subject = f"{path}: {membership.name}, log up to {end}, revision {survivor.revision}"
             findings += check_log(survivor, subject)
             if survivor.store_loss and survivor.has_data:
                 repair = f"start it: a majority of the other members repairs it. {RECOVER}"

@@ -6,9 +6,10 @@ It is the last resort after the quorum is lost permanently.
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Sequence
+from typing import TYPE_CHECKING, Any, Mapping, Sequence
 
 from raftkv.client.options import tls_of
+from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
 from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import Corruption, RaftKVError, UserEmpty
@@ -45,9 +46,16 @@ def run(call: Call) -> None:
         ) from None
     if not survivor.has_data:
         raise recovery.no_data_error(path, keep_log=keep_log)
-    refuse_if_running(survivor, given_tls(call))
+    running = refuse_if_running(survivor, given_tls(call))
+    if newer := newer_log(survivor, running):
+        if not call.flag("--force"):
+            raise Failed(
+                f"{newer}. Nothing was changed; stop that member and recover it instead, or add --force to give up "
+                "the writes that only it has"
+            )
+        write_message(call.verb, f"{newer}: the writes that only it has are lost")
     if not call.flag("--yes"):
-        confirm(survivor, path, keep_users, keep_log)
+        confirm(survivor, running, path, keep_users, keep_log)
     elif survivor.lacks_entries:
         write_message(call.verb, f"the log is damaged: acknowledged writes behind index {survivor.last_index} are lost")
     if survivor.store_loss:
@@ -64,22 +72,23 @@ def given_tls(call: Call) -> Tls | None:
         raise UsageError(str(error)) from None
 
 
-def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> None:
-    """Raises Failed if the cluster still has a quorum.
+def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[dict[str, Any]]:
+    """Returns the status of the other members that answer. Raises Failed if the cluster still has a quorum.
 
     Such a cluster needs no recovery, and would keep running beside the new one.
     """
     addresses = [address for _, address in survivor.members if address]
     if not addresses:
-        return
+        return []
     # The data directory does not record whether the members use TLS, so try with and without it. This check does not
     # need to verify certificates.
-    refuse_if_reachable(survivor, addresses, tls)
+    running = refuse_if_reachable(survivor, addresses, tls)
     if tls is None:
-        refuse_if_reachable(survivor, addresses, Tls(verify=False))
+        running += refuse_if_reachable(survivor, addresses, Tls(verify=False))
+    return running
 
 
-def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> None:
+def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> list[dict[str, Any]]:
     cluster_name, own_id = survivor.membership.cluster_name, survivor.membership.cluster_id
     with Client(",".join(addresses), cluster_name=cluster_name, timeout=PROBE_TIMEOUT_SECONDS, tls=tls) as client:
         try:
@@ -106,29 +115,47 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
             )
     if is_running:
         raise Failed("a majority of the cluster is still running; nothing was changed")
+    return [row for row in rows if row["role"] != UNREACHABLE]
+
+
+def newer_log(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str:
+    """Returns a text that names the running member with the newest log; empty if the survivor's is as new."""
+    own = {"last_index": survivor.last_index, "last_term": survivor.last_term}
+    best = newest_log([own, *running])
+    if best is own:
+        return ""
+    return (
+        f"{best['name']} at {best['endpoint']} has a newer log than {survivor.membership.name}: "
+        f"it ends at {log_end(best)}, and this one at {log_end(own)}"
+    )
 
 
 def has_quorum(client: "Client") -> bool:
     """Returns whether a quorum confirms a read.
 
-    This detects a running cluster even if its leader is too slow to report its status. Raises Failed if the cluster
-    asks for a login, which also shows that it is running.
+    This detects a running cluster even if its leader is too slow to report its status. Raises Failed if a member asks
+    for a login: then neither the quorum nor its log can be checked.
     """
     try:
         client.get(b"\0")
     except UserEmpty:
-        raise Failed("the cluster is still running: it asks for a login (--user). Nothing was changed") from None
+        raise Failed(
+            "another member is still running, and asks for a login, so its log cannot be compared. Nothing was "
+            "changed; find the newest log with `raftkv doctor --user NAME`, stop all members, and recover that one"
+        ) from None
     except RaftKVError:
         return False
     return True
 
 
-def confirm(survivor: "Survivor", path: Path, keep_users: bool, keep_log: bool) -> None:
+def confirm(
+    survivor: "Survivor", running: Sequence[Mapping[str, Any]], path: Path, keep_users: bool, keep_log: bool
+) -> None:
     """Asks for the name of the member. Raises Failed if the answer is different."""
     member = survivor.membership
     users = "Users and roles are kept" if keep_users else "Users and roles are deleted, and authentication is off"
     log = (
-        f"The log ends at index {survivor.last_index}. "
+        f"The log ends at index {survivor.last_index} of term {survivor.last_term}. "
         f"Its last {survivor.last_index - survivor.commit_index} entries may not have been committed; they are kept"
     )
     if survivor.lacks_entries:
@@ -138,6 +165,12 @@ def confirm(survivor: "Survivor", path: Path, keep_users: bool, keep_log: bool) 
             f"The log is left out: acknowledged writes after index {survivor.last_index}, where the store ends, "
             "are lost"
         )
+    silent = sorted({name for name, _ in survivor.members} - {row["name"] for row in running})
+    if silent:
+        log += (
+            f".\n- The logs of {', '.join(silent)} were not compared, because they do not answer. If a disk of theirs "
+            "is left, first run `raftkv doctor --data-dir DIR` on it: the higher term is newer, then the higher index"
+        )
     sys.stderr.write(
         f"""This makes {path} the only member of a NEW cluster {member.cluster_name!r}.
 - Use it only if the quorum, or every root password, is lost for good. \
@@ -146,7 +179,7 @@ The old cluster had {survivor.voters} voters; this one is {member.name}.
 - {log}.
 - Never start other remaining members with their old data: empty their directories and let them --join.
 - {users}.
-- Locks, sessions and watches of the old cluster end. The revision is raised by 10^9.
+- Locks, sessions and watches of the old cluster end. The revision jumps ahead.
 - The old directory is kept as a backup.
 Type the member's name ({member.name}) to continue: """
     )
@@ -172,7 +205,8 @@ def report(call: Call, done: "Recovery") -> None:
 VERB = Verb(
     description=(
         "Turns the data directory of a stopped member into a new cluster of one member. Use it only if the quorum, "
-        "or every root password, is lost for good. It refuses to run while the old cluster still has a quorum. "
+        "or every root password, is lost for good. It refuses to run while the old cluster still has a quorum, "
+        "or a running member has a newer log. "
         "You confirm it by typing the name of the member."
     ),
     run=run,
@@ -180,6 +214,7 @@ VERB = Verb(
         Option("--data-dir", "data directory of the remaining member; required", "DIR"),
         Option("--without-users", "leave out users and roles, and disable authentication: when no root can log in"),
         Option("--without-log", "use only what the store has: when the log is missing or cannot be read"),
+        Option("--force", "go on although a running member has a newer log; the writes that only it has are lost"),
         Option("--yes", "do not ask for confirmation"),
         *(option for option in GLOBAL_OPTIONS if option.name in TLS_OPTIONS),
     ),

@@ -7,7 +7,7 @@ it.
 from typing import Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
-from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET, WAITS_TO_JOIN
+from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET, SECOND_CLUSTER, WAITS_TO_JOIN
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -158,7 +158,7 @@ def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[M
     """
     answering = [row for row in rows if row["role"] != UNREACHABLE]
     has_rival = any(_codes(row) & {"older_data", "second_cluster"} for row in answering) or any(
-        "belongs to cluster" in str(error) for row in rows for error in row["errors"]
+        "belongs to cluster" in str(error) or SECOND_CLUSTER in str(error) for row in rows for error in row["errors"]
     )
     if has_rival or _clusters(answering) or not _has_leader(answering):
         return False
@@ -262,6 +262,8 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
                 "Otherwise it joins once the cluster has a leader"
             )
         )
+    elif SECOND_CLUSTER in reason:
+        repair = ONE_OF_TWO
     elif DIRECTORY_MOVED in reason:
         repair = "move its directory back, and restart it: nothing is lost then"
     elif NOT_SAVED_YET in reason:
@@ -307,18 +309,39 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
         text = f"has no leader: its data is on {names}, and the data directory is empty on {', '.join(emptied)}"
         repair = (
             f"do not empty or remove {names}. Mount the missing volumes, and start the members that are down. Only if a"
-            " majority of the disks is lost for good: stop a member with the data, "
-            "run `raftkv recover --data-dir DIR` and start it again; the empty members then join it"
+            f" majority of the disks is lost for good: {_recover_newest(answering)}; the empty members then join it"
         )
         return [Finding(PROBLEM, "cluster", text, repair)]
     if not voters or present >= needed:
         return [Finding(PROBLEM, "cluster", "has no leader", "wait for the election; if it repeats, check the network")]
     text = f"has no quorum: {present} of {len(voters)} voters answer, {needed} are needed"
-    repair = (
-        "start the others. Only if their disks are lost for good: stop a remaining member and run `raftkv recover"
-        " --data-dir DIR`"
-    )
+    repair = f"start the others. Only if their disks are lost for good: {_recover_newest(answering)}"
     return [Finding(PROBLEM, "cluster", text, repair)]
+
+
+def newest_log(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    """The first of the rows whose log is the most up to date (dissertation 3.6.1). There must be a row.
+
+    Members up to version 0.4.0 do not report the term of their last entry. With one of them, only the index counts.
+    """
+    has_terms = all("last_term" in row for row in rows)
+    return max(rows, key=lambda row: (row["last_term"] if has_terms else 0, row.get("last_index", 0)))
+
+
+def log_end(row: Mapping[str, Any]) -> str:
+    """Where the log of a member ends, for a message."""
+    term = f" of term {row['last_term']}" if "last_term" in row else ""
+    return f"index {row.get('last_index', 'unknown')}{term}"
+
+
+def _recover_newest(answering: Sequence[Mapping[str, Any]]) -> str:
+    best = newest_log(answering)
+    name, others = best["name"], ", ".join(row["name"] for row in answering if row is not best)
+    steps = f"stop {name}, whose log is the newest of those that answer ({log_end(best)}), "
+    steps += "and run `raftkv recover --data-dir DIR` there. "
+    if others:
+        steps += f"Stop {others}, too, and move their data directories aside. "
+    return f"{steps}Then start {name}"
 
 
 def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]) -> Finding | None:
@@ -339,7 +362,7 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
     texts = [f"{row['name']} has {has[row.get('lacks', '')]}, up to entry {row['last_index']}" for row in answering]
     texts += [f"{row['name'] or row['endpoint']} does not answer" for row in rows if row["role"] == UNREACHABLE]
     with_store = [row for row in answering if row["name"] not in without_store]
-    best = max(with_store, key=lambda row: row["last_index"], default=None)
+    best = newest_log(with_store) if with_store else None
     leader = next((row for row in answering if row["role"] == "leader"), None)
     if best is not None and leader is not None and best["last_index"] + 1 >= leader.get("first_index", 0):
         # The leader's log can bring that member up to date, which then takes over as the leader.
@@ -352,7 +375,7 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
         choices.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
     whole_logs = [row for row in answering if row["name"] in without_store and row.get("first_index") == 1]
     if whole_logs:
-        name = max(whole_logs, key=lambda row: row["last_index"])["name"]
+        name = newest_log(whole_logs)["name"]
         choices.append(f"run `raftkv recover --data-dir DIR` on {name}, which builds its store from its whole log")
     elif without_store:
         choices.append(

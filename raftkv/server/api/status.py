@@ -84,7 +84,7 @@ READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return 
 PUBLIC_FIELDS = frozenset(
     {
         *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
-        *("commit_index", "applied_index", "first_index", "last_index", "lacks", "quota_bytes"),
+        *("commit_index", "applied_index", "first_index", "last_index", "last_term", "lacks", "quota_bytes"),
         *("disk_free_bytes", "disk_size_bytes", "certificate_days_left", "fsync_ms"),
     }
 )
@@ -212,6 +212,7 @@ class MemberStatusView:
             "applied_index": store.applied_index,
             "first_index": raft.log.start_index + 1,
             "last_index": raft.log.last_index,
+            "last_term": raft.log.last_term,
             "lacks": self._lacks(),
             "revision": store.revision,
             "digest": store.digest,

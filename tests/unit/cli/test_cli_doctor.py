@@ -12,7 +12,7 @@ from raftkv.client.sansio import diagnosis
 from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.errors import AuthFailed, UserEmpty
 from raftkv.server.support.repairs import user_name
-from raftkv.wire.protocol import DIRECTORY_LOST, WAITS_TO_JOIN
+from raftkv.wire.protocol import DIRECTORY_LOST, SECOND_CLUSTER, WAITS_TO_JOIN
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 
 
@@ -170,6 +170,7 @@ def test_without_a_quorum_no_member_can_be_removed():
 
 WAITS = {"role": "unreachable", "errors": [f"{WAITS_TO_JOIN}: n3:2379: no quorum"]}
 LOST = {"role": "unreachable", "errors": [f"{DIRECTORY_LOST}: /d was deleted"]}
+SECOND = {"role": "unreachable", "errors": [f"{SECOND_CLUSTER} at n1:2379"]}
 OLDER = {"errors": ["older_data: The older data is on n3"]}
 FOUNDING = {"cluster_id": "0", "errors": ["no_connection: to a:3", "founding: It waits for n3", "no_quorum"]}
 OTHER_CLUSTER = {"role": "unreachable", "errors": ["n4:2379 belongs to cluster 'a' (b2)"]}
@@ -181,6 +182,7 @@ OTHER_CLUSTER = {"role": "unreachable", "errors": ["n4:2379 belongs to cluster '
         ([row(1, **WAITS), row(2, **WAITS), row(3)], MEMBERS, "its data is on n3", "raftkv recover"),
         ([row(1, "leader", **OLDER), row(2, **OLDER), row(3, **SILENT)], MEMBERS, "is on n3", "raftkv recover"),
         ([*HEALTHY[:2], row(3, **SILENT)], [*MEMBERS[:2], member(3, address="")], "does not answer", "do not empty"),
+        ([*HEALTHY[:2], row(3, **SECOND)], MEMBERS, "has found another cluster", "directories aside"),
         ([row(1, **FOUNDING), row(2, **FOUNDING)], [], "waits for n3", "--found-without"),
         ([row(1, **LOST), row(2, **LOST), row(3)], MEMBERS, "was deleted", "highest revision"),
         ([row(1, "leader"), row(2, errors=["repairing: x"]), row(3, **SILENT)], MEMBERS, "not answer", "start it"),
@@ -327,6 +329,16 @@ def test_the_command_line_accepts_the_commands_of_all_repairs(command):
     if "--data-dir" not in words:
         words = ["--endpoints", "a:1", *words]  # as the console writes it
     assert make_plan(with_verb(parse_args(words, (*GLOBAL_OPTIONS, HELP), stop_at_argument=True))).verb
+
+
+@pytest.mark.parametrize("missing", [SILENT, WAITS])
+@pytest.mark.parametrize(("ends", "newest"), [([(2, 9), (2, 8)], 1), ([(2, 8), (2, 9)], 2), ([(2, 90), (3, 9)], 2)])
+def test_the_member_to_recover_is_the_one_with_the_newest_log(missing, ends, newest):
+    rows = [row(number, last_term=term, last_index=index) for number, (term, index) in enumerate(ends, start=1)]
+    rows += [row(number, **missing) for number in (3, 4, 5)]
+    repair = diagnose(rows, [member(number) for number in range(1, 6)])[0].repair
+    assert f"stop n{newest}, whose log is the newest" in repair
+    assert f"Stop n{3 - newest}, too" in repair
 
 
 def test_there_are_such_commands():

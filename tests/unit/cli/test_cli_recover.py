@@ -1,4 +1,4 @@
-"""`raftkv recover` refuses to run while the cluster has a quorum, even if its leader does not report its status."""
+"""`raftkv recover` refuses to run while the cluster has a quorum, or a running member has a newer log."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -74,6 +74,28 @@ def test_allowed_if_the_quorum_is_lost(monkeypatch):
     check(monkeypatch, [FOLLOWER, SLOW_LEADER], Unreachable("no member could be reached"))
 
 
+@pytest.mark.parametrize(
+    ("others", "named"),
+    [
+        ([], None),
+        ([(3, 50), (3, 49)], None),
+        ([(2, 90)], None),  # a deposed leader with entries that were never committed
+        ([(3, 51)], "n2"),
+        ([(4, 20)], "n2"),
+        ([(3, 60), (4, 55)], "n3"),
+        ([(None, 51)], "n2"),  # version 0.4.0 does not report the term
+        ([(None, 50)], None),
+    ],
+)
+def test_a_running_member_with_a_newer_log_is_named(others, named):
+    survivor: Any = SimpleNamespace(last_term=3, last_index=50, membership=SimpleNamespace(name="n1"))
+    rows = [
+        {"name": f"n{number}", "endpoint": "a:1", "last_index": index} | ({"last_term": term} if term else {})
+        for number, (term, index) in enumerate(others, start=2)
+    ]
+    assert recover.newer_log(survivor, rows).partition(" ")[0] == (named or "")
+
+
 @pytest.mark.parametrize("words", [(), ("--without-users",), ("--without-log",)])
 def test_users_and_log_are_kept_unless_told_otherwise(cli, tmp_path, monkeypatch, words):
     asked: list[tuple[bool, bool]] = []
@@ -84,7 +106,7 @@ def test_users_and_log_are_kept_unless_told_otherwise(cli, tmp_path, monkeypatch
             membership=SimpleNamespace(name="n1", node_id=1), revision=7, applied_index=9, backup=path
         )
 
-    survivor = SimpleNamespace(members=[], has_data=True, lacks_entries=False, store_loss="")
+    survivor = SimpleNamespace(members=[], last_index=9, last_term=1, has_data=True, lacks_entries=False, store_loss="")
     monkeypatch.setattr(recovery, "inspect_survivor", lambda path, limits, keep_log: survivor)
     monkeypatch.setattr(recovery, "recover", rebuild)
     code, stdout, _ = cli("recover", "--data-dir", str(tmp_path), "--yes", *words)
