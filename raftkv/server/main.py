@@ -167,8 +167,9 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         _tune_garbage_collection()
         await server.start()
         notify("READY=1")
-        ends: list[asyncio.Future[Any]] = [member.removed, member.rejected, member.second_cluster]
-        await asyncio.wait([stopped, member.replica_loop.failed, *ends], return_when=asyncio.FIRST_COMPLETED)
+        ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
+        ends.append(member.second_cluster)
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         # A file that is gone causes all kinds of errors, and no repair must take them for damage.
         if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was

@@ -12,7 +12,7 @@ from raftkv.client.options import tls_of
 from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
 from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
-from raftkv.errors import Corruption, RaftKVError, UserEmpty
+from raftkv.errors import AuthFailed, Corruption, RaftKVError, UserEmpty
 from raftkv_cli.call import Call
 from raftkv_cli.extras import explaining_missing_packages
 from raftkv_cli.output import write_message
@@ -75,7 +75,8 @@ def given_tls(call: Call) -> Tls | None:
 def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> list[dict[str, Any]]:
     """Returns the status of the other members that answer. Raises Failed if the cluster still has a quorum.
 
-    Such a cluster needs no recovery, and would keep running beside the new one.
+    Such a cluster needs no recovery, and would keep running beside the new one. Also raises Failed if a member runs,
+    but refuses to report its status.
     """
     addresses = [address for _, address in survivor.members if address]
     if not addresses:
@@ -101,6 +102,12 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
             raise Failed(
                 f"cannot check whether the cluster is running: TLS with {row['endpoint']} failed ({row['errors'][0]});"
                 " set --cacert, --cert and --key. Nothing was changed"
+            )
+        if {UserEmpty().message, AuthFailed().message} & set(row["errors"]):
+            raise Failed(
+                f"the member at {row['endpoint']} is still running, and tells where its log ends only after a login. "
+                "Nothing was changed; find the newest log with `raftkv doctor --user NAME`, stop all members, and "
+                "recover that one"
             )
         if own_id and row.get("cluster_id", "0") not in ("0", f"{own_id:x}"):
             raise Failed(
@@ -133,16 +140,13 @@ def newer_log(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str
 def has_quorum(client: "Client") -> bool:
     """Returns whether a quorum confirms a read.
 
-    This detects a running cluster even if its leader is too slow to report its status. Raises Failed if a member asks
-    for a login: then neither the quorum nor its log can be checked.
+    This detects a running cluster even if its leader is too slow to report its status. Raises Failed if the cluster
+    asks for a login, which also shows that it is running.
     """
     try:
         client.get(b"\0")
     except UserEmpty:
-        raise Failed(
-            "another member is still running, and asks for a login, so its log cannot be compared. Nothing was "
-            "changed; find the newest log with `raftkv doctor --user NAME`, stop all members, and recover that one"
-        ) from None
+        raise Failed("the cluster is still running: it asks for a login (--user). Nothing was changed") from None
     except RaftKVError:
         return False
     return True

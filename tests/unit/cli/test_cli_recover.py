@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.errors import Unreachable, UserEmpty
+from raftkv.errors import AuthFailed, Unreachable, UserEmpty
 from raftkv.server.storage import recovery
 from raftkv_cli.commands import recover
 from raftkv_cli.spec import Failed
@@ -68,6 +68,12 @@ def test_a_younger_cluster_is_not_taken_for_the_one_of_this_member(monkeypatch):
 def test_refused_if_the_cluster_asks_for_a_login(monkeypatch):
     with pytest.raises(Failed, match="--user"):
         check(monkeypatch, [SLOW_LEADER], UserEmpty())
+
+
+@pytest.mark.parametrize("refusal", [UserEmpty(), AuthFailed()])
+def test_refused_if_the_log_of_a_running_member_cannot_be_compared(monkeypatch, refusal):
+    with pytest.raises(Failed, match="at a:1 is still running"):
+        check(monkeypatch, [SLOW_LEADER | {"errors": [refusal.message]}], Unreachable("no quorum"))
 
 
 def test_allowed_if_the_quorum_is_lost(monkeypatch):
