@@ -15,6 +15,7 @@ from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
 from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_parts
 from raftkv.server.replica.service import Service
+from raftkv.server.store.leases.leases import Leases
 from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
@@ -38,6 +39,10 @@ class RigView:
     @property
     def revision(self) -> int:
         return self._member.storage.store.revision
+
+    @property
+    def leases(self) -> Leases:
+        return self._member.storage.store.leases
 
     @property
     def knows_leader(self) -> bool:

@@ -69,6 +69,20 @@ def test_responses_are_in_order_and_an_unknown_lease_has_ttl_0(run: Run) -> None
     run(scenario())
 
 
+def test_a_restored_lease_is_answered_as_one_that_has_ended(run: Run) -> None:
+    async def scenario() -> None:
+        rig = ServerRig()
+        grant(rig, 5)
+        rig.server.api.view.leases.mark_as_restored()
+        grant(rig, 6)
+        call = RecordingCall()
+        keep(KeepAliveStream(rig.server, call), 5, 6)
+        await until(rig, lambda: len(call.replies) == 2)
+        assert answers(call) == [(5, 0), (6, 60)]
+
+    run(scenario())
+
+
 def test_a_member_that_stops_answers_and_ends_the_stream(run: Run) -> None:
     async def scenario() -> None:
         rig = ServerRig()
