@@ -9,6 +9,7 @@ PYTEST := $(BIN)/pytest -q
 SERVER := $(VENV)/.extra-server
 TEST := $(VENV)/.extra-test
 DEV := $(VENV)/.extra-dev
+export PIP_USER := false
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise each of many processes would compile raftkv again
 
@@ -44,14 +45,21 @@ clean: ## remove what was built, the virtual environment included
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The pip that comes with Python 3.11 takes twice as long to choose among the files of a package.
-$(BIN)/pip:
+$(VENV)/.made-in:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "raftkv needs Python 3.11 or newer;" \
 		"name one: make PYTHON=python3.12 ..."; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)
 	@$(BIN)/pip install $(PIP_OPTIONS) 'pip>=25.1'
+	@pwd -P > $@
+
+venv: $(VENV)/.made-in
+	@test "$$(cat $<)" = "$$(pwd -P)" || { echo "$(VENV) works only in $$(cat $<): run 'make clean' first"; exit 1; }
+ifeq ($(origin PYTHON),command line)
+	@test "$$($(PYTHON) -VV)" = "$$($(BIN)/python -VV)" || { echo "$(VENV) has another Python: run 'make clean' first"; exit 1; }
+endif
 
 # Python compiles the few modules that are imported in less time than pip compiles all of them.
-$(VENV)/.extra-%: pyproject.toml constraints.txt | $(BIN)/pip
+$(VENV)/.extra-%: pyproject.toml constraints.txt | venv
 	$(BIN)/pip install $(PIP_OPTIONS) --no-compile --constraint constraints.txt -e '.[$*]'
 	@touch $@
 

@@ -124,5 +124,7 @@ def pytest_sessionfinish(session: pytest.Session):
     if reporter and session.config.stash.get(is_default_run, False):
         has_passed = session.exitstatus == pytest.ExitCode.OK
         verdict = "The quick tests passed." if has_passed else "The quick tests FAILED."
+        if session.exitstatus == pytest.ExitCode.INTERRUPTED and not session.testsfailed:
+            verdict = "The quick tests were interrupted."
         reporter.write_line(f"{verdict} {MORE}", green=has_passed, red=not has_passed)
     return result

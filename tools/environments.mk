@@ -23,7 +23,7 @@ TORCHFT := $(VENV)/torchft
 torch: $(TORCH)/.installed $(TORCHFT)/.installed
 
 # This needs only pip, so it runs beside the installation of the rest.
-$(TORCH)/.unpacked: | $(BIN)/pip
+$(TORCH)/.unpacked: | venv
 	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
 	@touch $@
 
@@ -34,7 +34,7 @@ $(TORCH)/.installed: $(TORCH)/.unpacked $(DEV)
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.
 INTO_TORCHFT := $(BIN)/pip install $(PIP_OPTIONS) --upgrade --target $(TORCHFT)
-$(TORCHFT)/.installed: | $(BIN)/pip
+$(TORCHFT)/.installed: | venv
 	$(INTO_TORCHFT)/torchft --no-deps torchft==0.2.0
 	-$(INTO_TORCHFT)/torchft-nightly --no-deps torchft-nightly==2026.10.26
 	$(INTO_TORCHFT)/opentelemetry opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1

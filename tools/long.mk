@@ -44,10 +44,11 @@ test-week: $(DEV) ## three teams on eight machines of `job work`, while workers,
 	$(LONG_PYTEST) -raP -m long tests/integration/test_week.py
 
 TIMES ?= 20
+REPEATED := $(MAKE) test-processes  # `make -n` would run a recipe that names MAKE itself
 steady: $(DEV) ## `test-processes` TIMES=20 times while every core is busy, until it fails; three hours
 	@trap 'kill $$busy' EXIT; trap 'exit 1' INT TERM; \
 	for core in $$(seq $$(nproc)); do (while :; do :; done) & busy="$$busy $$!"; done; \
-	for time in $$(seq $(TIMES)); do echo "$$time of $(TIMES)"; $(MAKE) test-processes || exit; done
+	for time in $$(seq $(TIMES)); do echo "$$time of $(TIMES)"; $(REPEATED) || exit; done
 
 test-integrations: $(DEV) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
 	$(PYTHON) -m venv $(VENV)/integrations
