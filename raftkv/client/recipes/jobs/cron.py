@@ -17,6 +17,7 @@ checked the jobs in time. A worker whose clock disagrees with the one used last 
 
 from contextlib import suppress
 from dataclasses import replace
+from heapq import heappop, heappush
 from typing import Awaitable, Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
@@ -47,6 +48,8 @@ SUBMIT_S: Final = 2.0
 
 Then the first run is at the time that the submitter was told.
 """
+WRITES_TRIED_MAX: Final = 16
+"""A job whose change fails this often is left to the next check, so that the upkeep of other jobs goes on."""
 
 _LEADER: Final = b"leader"
 _COMPLETE: Final = b"all jobs were checked"
@@ -129,10 +132,10 @@ class CronCheck:
     async def _check(self, job: Job) -> Job:
         """Create the job's run if one is due, update its next time, and return the job.
 
-        Raises InvalidRequest if this process cannot compute the job's times.
+        Raises InvalidRequest if this process cannot compute the job's times, or cannot write the job.
         """
         table = self._table
-        while job.follows_cron:
+        for _ in range(WRITES_TRIED_MAX):
             timetable = Timetable(job.cron, job.zone)
             planned = await self._planned(job, timetable)
             if planned.next_run <= self._now:
@@ -144,7 +147,9 @@ class CronCheck:
                 return written
             (current,) = await table.find_all([job.id])
             job = current or job.cancelled(NO_WORKER)
-        return job
+            if not job.follows_cron:
+                return job
+        raise InvalidRequest(f"job {job.id!r} or its next run is changed by another program")
 
     async def _planned(self, job: Job, timetable: Timetable) -> Job:
         """Return the job with `next_run` computed by this process's clock."""
@@ -268,16 +273,21 @@ def _is_turn_of_worker(timers: Sequence[KeyValue], clocks: Sequence[KeyValue]) -
 
 def _in_dependency_order(jobs: Mapping[str, Job]) -> list[Job]:
     """Sort the jobs so that each comes after its dependencies. Jobs in a dependency cycle are left out."""
-    ordered: dict[str, Job] = {}
-    left = sorted(jobs.values(), key=lambda job: job.order)
-    while left:
-        for job in left:
-            if all(needed in ordered or needed not in jobs for needed in job.needs):
-                ordered[job.id] = job
-        if all(job.id not in ordered for job in left):
-            break
-        left = [job for job in left if job.id not in ordered]
-    return list(ordered.values())
+    unmet = {job.id: jobs.keys() & job.needs for job in jobs.values()}
+    waiters: dict[str, list[Job]] = {job_id: [] for job_id in jobs}
+    for job in jobs.values():
+        for needed in unmet[job.id]:
+            waiters[needed].append(job)
+    ready = sorted((job.order, job.id) for job in jobs.values() if not unmet[job.id])
+    ordered = []
+    while ready:
+        _, job_id = heappop(ready)
+        ordered.append(jobs[job_id])
+        for waiter in waiters[job_id]:
+            unmet[waiter.id].remove(job_id)
+            if not unmet[waiter.id]:
+                heappush(ready, (waiter.order, waiter.id))
+    return ordered
 
 
 def next_run_text(job: Job) -> str:

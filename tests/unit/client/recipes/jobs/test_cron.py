@@ -1,6 +1,7 @@
 """Jobs with `cron`: each time gets one run, with any number of processes and with wrong clocks."""
 
 import asyncio
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
@@ -333,6 +334,25 @@ async def test_a_chain_has_no_cycle_and_no_unknown_job(jobs):
         await jobs.submit("x", job_id="a", cron=HOURLY, needs=["c"])
     with pytest.raises(JobNotFound):
         await jobs.submit("x", job_id="a", cron=HOURLY, needs=["a"])
+
+
+def test_a_long_chain_that_was_submitted_from_its_end_is_sorted():
+    count = 10_000  # a pass over all jobs for each link would take minutes
+    jobs = [Job(str(number), "x", order=-number, needs=[str(number - 1)] * 2) for number in range(count)]
+    cycle = [Job("a", "x", needs=["b"]), Job("b", "x", needs=["a"]), Job("c", "x", needs=["0", "a"])]
+    assert cron._in_dependency_order({job.id: job for job in jobs + cycle}) == jobs
+
+
+async def test_a_job_whose_run_can_never_be_written_does_not_hold_up_the_others(alone):
+    kv = alone.connect()
+    jobs = kv.jobs("jobs")
+    job = await jobs.submit("x", job_id="a", cron=HOURLY)
+    await jobs.submit("x", job_id="b", cron=HOURLY)
+    await kv.put("jobs/j/a", replace(job, runs=-5).pack())
+    await kv.put("jobs/j/a.-4", "of another program")
+    alone.advance(HOUR)
+    await jobs.reap()
+    assert await drain(jobs) == ["b.1"]
 
 
 def test_the_example_of_the_manual(raftkv_cluster, capsys):
