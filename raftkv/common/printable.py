@@ -7,7 +7,9 @@ def printable(text: str) -> str:
     """Replaces unprintable characters by their Python escapes. Printable text stays as it is, with its backslashes."""
     if text.isprintable():
         return text
-    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
+    # `repr` is many times as fast as a loop, which counts when a member lists long binary keys. Its escapes of quotes
+    # and backslashes are undone. The added double quote makes it escape every single quote.
+    return repr(text + '"')[1:-2].replace("\\'", "'").replace("\\\\", "\\")
 
 
 def json_line(document: Any) -> str:

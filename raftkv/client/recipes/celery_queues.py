@@ -139,10 +139,8 @@ async def find_celery_prefixes(kv: ClientOperations) -> list[bytes]:
 
 def _key_after_table(key: bytes, prefixes: set[bytes]) -> bytes:
     """If `key` is a message or a result below a known prefix, return the key after its table, else b""."""
-    for match in re.finditer(rb"/(?=[qru]/)", key):
-        if key[: match.end()] in prefixes:
-            return prefix_range_end(key[: match.end() + 2])
-    return b""
+    tables = (prefix + table for prefix in prefixes if key.startswith(prefix) for table in (b"q/", b"r/", b"u/"))
+    return max((prefix_range_end(table) for table in tables if key.startswith(table)), default=b"")
 
 
 async def _is_evidence(kv: ClientOperations, match: re.Match[bytes]) -> bool:

@@ -32,6 +32,8 @@ PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
 FIRST_KEYS: Final = 8  # of a lease; they show whether it is one of kept jobs
+NAMES_TRIED_MAX: Final = 32
+"""So many prefixes of a key are tried as the name of a queue. Each is a copy, and a key can have thousands of them."""
 
 # The last part of the key of a holder or a waiter: its lease, a random number, and a mark
 # (client/recipes/base/key_queue.py). In a double barrier the number of participants follows instead.
@@ -220,7 +222,7 @@ class Catalog:
 
         So the search does not take longer with each job. `tables`: those that this search has found so far.
         """
-        for found in _LARGE_TABLE.finditer(following):
+        for found in islice(_LARGE_TABLE.finditer(following), NAMES_TRIED_MAX):
             queue, table = following[: found.start()], following[: found.end()]
             if not start.startswith(table):
                 continue
@@ -313,11 +315,11 @@ class Catalog:
             return TRAINING
         if _MACHINE_KEY.search(key):
             return JOBS
-        slash = key.find(b"/")
-        while slash >= 0:
+        slash = -1
+        for part in key.split(b"/", NAMES_TRIED_MAX)[:-1]:
+            slash += len(part) + 1
             if Name(key[:slash], QUEUE) in self._counts:
                 return JOBS
-            slash = key.find(b"/", slash + 1)
         return LOCKS if _ENTRY.fullmatch(key.rpartition(b"/")[2]) else ""
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from itertools import pairwise
 from types import SimpleNamespace
+from unittest import mock
 
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.options import NewJob
@@ -90,3 +91,16 @@ async def test_the_search_for_locks_skips_only_kept_jobs(monkeypatch):
     foreign = {b"other/j/%d" % number: 0xB2 for number in range(20)}
     found, _, _ = catalog_of(queue_keys(b"jobs", 0) | kept | foreign | {b"lock/a1": 0xA1, b"other/j/z/b2": 0xB2})
     assert [keys async for keys in found._keys_named_after_leases()] == [[b"lock/a1", b"other/j/z/b2"]]
+
+
+async def test_only_the_first_prefixes_of_a_deep_key_are_tried_as_queues():
+    deep = b"a" + b"/i/1" * 4_000
+    found, view, _ = catalog_of(queue_keys(b"x/y", 0))
+    await found._find_queues()
+    assert [found._subject_of(key) for key in (b"x/y/" + deep, b"x/y", b"x/yz/z")] == [catalog.JOBS, "", ""]
+    with mock.patch.object(catalog, "Name", wraps=Name) as names:
+        assert found._subject_of(deep + b"/z") == ""
+    assert names.call_count == catalog.NAMES_TRIED_MAX
+    with mock.patch.object(view, "has_key", wraps=view.has_key) as reads:
+        assert await found._behind_large_table(deep, deep + b"/z", set()) == deep + b"/z"
+    assert reads.call_count <= 2 * catalog.NAMES_TRIED_MAX

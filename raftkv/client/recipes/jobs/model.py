@@ -98,6 +98,8 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
     ),
 }
 
+_TIMES: Final = ("pause", "keep", "keep_failed", "starts", "every", "progress_limit")
+_REPEATABLE: Final = (str, list)
 _QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
 _DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
 # The allowed state changes. A retry, which leaves an ended state, is checked by `Job.retried` instead.
@@ -625,6 +627,9 @@ def unpack_job(kv: KeyValue) -> Job:
             later.update((name, found[name]) for name in names if name in found)
             if "cron" in found:
                 later["every"] = 0.0
+    # `%` and `*` also work on a text or a list, and a few bytes could then ask a member for gigabytes.
+    if isinstance(document["workers"], str) or (later and any(type(later.get(name)) in _REPEATABLE for name in _TIMES)):
+        raise TypeError("the workers and the times of a job are numbers")
     if "max_failures" in later:
         later["resources"].pop(COUNTS_FAILURES, None)
     if not isinstance(document["labels"], dict):

@@ -163,14 +163,15 @@ def _why_ended(job: Job) -> str:
 def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
     """Explain a wait for dependencies. `needed` has the first jobs of `waits_for`, with None for a removed one."""
     ends: dict[str, list[str]] = {"succeeded": [], "ended": []}
+    needs = set(job.needs)
     for name in job.waits_for:
-        ends["succeeded" if name in job.needs else "ended"].append(name)
+        ends["succeeded" if name in needs else "ended"].append(name)
     what = [f"{_listed(names)} {_have(len(names))} {end}" for end, names in ends.items() if names]
     why = f"It waits until {' and '.join(what)}."
     for name, other in zip(job.waits_for, needed, strict=False):
         if other is None:
             return f"{why} But {name} was removed."
-        if other.has_ended and other.state != SUCCEEDED and name in job.needs:
+        if other.has_ended and other.state != SUCCEEDED and name in needs:
             return f"{why} But {name} is {other.state}."
     return why
 

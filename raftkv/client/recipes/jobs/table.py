@@ -421,20 +421,20 @@ class JobTable(JobReader):
 
     def _waits(self, old: Job | None, new: Job) -> tuple[Sequence[Operation], Sequence[Operation]]:
         """The operations that add, and those that delete, entries of the index of dependencies (`w/`) for a change."""
-        name, before = new.id.encode(), old.waits_for if old is not None else ()
+        name, earlier = new.id.encode(), old.waits_for if old is not None else ()
+        before, still, needs = set(earlier), set(new.waits_for), set(new.needs)
+        listed: list[Operation] = []
         added: list[Operation] = []
         for needed in new.waits_for:
             if needed in before:
                 continue
             if label_waits.is_label_entry(needed):
-                # Put it first, so that it is written with the document and not before it.
-                added.insert(0, Put(label_waits.wait_of(new, needed).listed_key(self.prefix), label_waits.ENTRY_VALUE))
+                listed.append(Put(label_waits.wait_of(new, needed).listed_key(self.prefix), label_waits.ENTRY_VALUE))
             else:
-                added.append(Put(self.need_prefix(needed) + name, INDEXED if needed in new.needs else ANY_END))
-        dropped = [needed for needed in before if needed not in new.waits_for]
-        return added, [
-            Delete(self.need_prefix(each) + name) for each in dropped if not label_waits.is_label_entry(each)
-        ]
+                added.append(Put(self.need_prefix(needed) + name, INDEXED if needed in needs else ANY_END))
+        dropped = [each for each in earlier if each not in still and not label_waits.is_label_entry(each)]
+        # The waits for labels come first, so that they are written with the document and not before it.
+        return listed + added, [Delete(self.need_prefix(each) + name) for each in dropped]
 
     async def _commit_all(self, operations: Sequence[Operation]) -> None:
         for first in range(0, len(operations), WAITS_AT_ONCE):

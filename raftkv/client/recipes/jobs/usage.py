@@ -16,9 +16,9 @@ import math
 from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
-from typing import Any, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
+from typing import Any, AsyncIterator, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypeVar
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.adapter import ClientOperations, let_tasks_run
 from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, RUNNING, Job, shortened
 from raftkv.client.results import KeyValue
@@ -38,7 +38,9 @@ FOLDED_RECORDS_MAX: Final = 32
 FOLDED_SUMS_MAX: Final = 32
 FOLD_STEPS_MAX: Final = 4
 """One record in 16 starts a fold of up to this many transactions, so a backlog shrinks faster than it can grow."""
+ITEMS_PER_STEP: Final = 1_000
 
+_T = TypeVar("_T")
 _RECORDS: Final = TABLE + b"new/"
 _SUMS: Final = TABLE + b"day/"
 _EPOCH: Final = date(1970, 1, 1)
@@ -164,22 +166,35 @@ async def read_usage(
     first, last = _as_day("since", since, date.min), _as_day("until", until, date.max)
     # The records sort behind the sums, so one range has both at one revision.
     found = await kv.range(prefix + _SUMS + first.isoformat().encode(), prefix_range_end(prefix + _RECORDS))
-    rows: list[Usage] = []
-    for entry in found.kvs:
+    return await summed(kv, _rows(prefix, found.kvs), first, last)
+
+
+def _rows(prefix: bytes, entries: Iterable[KeyValue]) -> Iterator[Usage]:
+    for entry in entries:
         if entry.key.startswith(prefix + _SUMS):
-            rows += _unpack_sums(entry)
+            yield from _unpack_sums(entry)
         elif entry.key.startswith(prefix + _RECORDS) and (record := _unpack_record(entry)) is not None:
             for day, begin_s, end_s in record.days():
-                rows += (Usage(day, record.tenant, *used) for used in record.used_between(begin_s, end_s).items())
-    return summed(row for row in rows if first <= row.day <= last)
+                yield from (Usage(day, record.tenant, *used) for used in record.used_between(begin_s, end_s).items())
 
 
-def summed(rows: Iterable[Usage]) -> list[Usage]:
-    """Merge the rows into one for each day, tenant and resource, sorted."""
+async def summed(
+    kv: ClientOperations, rows: Iterable[Usage], first: date = date.min, last: date = date.max
+) -> list[Usage]:
+    """Merge the rows from the day `first` to the day `last` into one for each day, tenant and resource, sorted."""
     parts: dict[tuple[date, str, str], list[float]] = defaultdict(list)
-    for row in rows:
-        parts[row.day, row.tenant, row.resource].append(row.seconds)
-    return [Usage(*key, round(math.fsum(seconds), 6)) for key, seconds in sorted(parts.items())]
+    async for row in in_steps(kv, rows):
+        if first <= row.day <= last:
+            parts[row.day, row.tenant, row.resource].append(row.seconds)
+    return [Usage(*key, round(math.fsum(parts[key]), 6)) async for key in in_steps(kv, sorted(parts))]
+
+
+async def in_steps(kv: ClientOperations, items: Iterable[_T]) -> AsyncIterator[_T]:
+    """Yield the items, and let other tasks run in between: a member adds up a year of usage for its console."""
+    for number, item in enumerate(items, 1):
+        yield item
+        if not number % ITEMS_PER_STEP:
+            await let_tasks_run(kv)
 
 
 def day_of(time_s: float) -> date:
@@ -211,7 +226,7 @@ def _hash(text: str) -> bytes:
 
 def _checked(tenant: Any, begin_s: Any, end_s: Any, amounts: Any) -> _Record:
     """Validate and build a record, cut to its last ATTEMPT_DAYS_MAX days. Raises one of _UNDECODABLE."""
-    if not (isinstance(tenant, str) and begin_s >= 0 and 0 <= end_s < _TIME_MAX_S):
+    if not (isinstance(tenant, str) and begin_s >= 0 and 0 <= end_s < _TIME_MAX_S and len(amounts) <= RESOURCES_MAX):
         raise ValueError("not the record of an attempt")
     return _Record(tenant, max(begin_s, end_s - ATTEMPT_DAYS_MAX * DAY_S), end_s, _numbers(amounts))
 

@@ -3,12 +3,12 @@
 import math
 from collections import defaultdict
 from datetime import date
-from typing import Any, Final, Iterable, Sequence
+from typing import Any, Final, Iterable, Mapping, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.paging import page, read
-from raftkv.client.recipes.jobs.usage import TABLE, Usage, read_usage, summed
+from raftkv.client.recipes.jobs.usage import TABLE, in_steps, read_usage, summed
 from raftkv.client.recipes.queue_search import find_prefixes
 from raftkv.client.sansio.txn import Get
 
@@ -34,29 +34,33 @@ async def report(
 
     The result is a JSON object with the `resources`, the ranking of the `tenants`, and the rows of the `days`.
     """
-    rows = summed([row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
-    rows = [row for row in rows if resource in ("", row.resource)]
-    names = {row.resource for row in rows}
+    rows = await summed(kv, [row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
+    by_tenant: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    by_day: dict[tuple[date, str], dict[str, float]] = defaultdict(dict)
+    async for row in in_steps(kv, rows):
+        if resource in ("", row.resource):
+            by_tenant[row.tenant][row.resource].append(row.seconds)
+            by_day[row.day, row.tenant][row.resource] = row.seconds
+    names = {name for own in by_tenant.values() for name in own}
     resources = [name for name in FIRST_RESOURCES if name in names] + sorted(names.difference(FIRST_RESOURCES))
-    by_tenant: dict[str, list[Usage]] = defaultdict(list)
-    by_day: dict[tuple[date, str], list[Usage]] = defaultdict(list)
-    for row in rows:
-        by_tenant[row.tenant].append(row)
-        by_day[row.day, row.tenant].append(row)
-    totals = {tenant: _totals(own) for tenant, own in by_tenant.items()}
-    ranking = sorted(totals, key=lambda tenant: ([-totals[tenant].get(name, 0.0) for name in resources], tenant))
+    places = {name: place for place, name in enumerate(resources)}
+    totals = {tenant: _totals(own) async for tenant, own in in_steps(kv, by_tenant.items())}
+    ranking = sorted(totals, key=lambda tenant: (_rank(totals[tenant], places), tenant))
     return {
         "since": since.isoformat(),
         "resources": resources,
         "tenants": [{"tenant": tenant, "seconds": totals[tenant]} for tenant in ranking],
         "days": [
-            {"day": day.isoformat(), "tenant": tenant, "seconds": _totals(own)} for (day, tenant), own in by_day.items()
+            {"day": day.isoformat(), "tenant": tenant, "seconds": seconds}
+            async for (day, tenant), seconds in in_steps(kv, by_day.items())
         ],
     }
 
 
-def _totals(rows: Sequence[Usage]) -> dict[str, float]:
-    parts: dict[str, list[float]] = defaultdict(list)
-    for row in rows:
-        parts[row.resource].append(row.seconds)
+def _totals(parts: Mapping[str, Sequence[float]]) -> dict[str, float]:
     return {resource: round(math.fsum(seconds), 6) for resource, seconds in parts.items()}
+
+
+def _rank(totals: Mapping[str, float], places: Mapping[str, int]) -> list[tuple[int, float]]:
+    """Sorts a tenant by its use of the first resource, then of the next. Unused resources get no item."""
+    return [*sorted((places[name], -seconds) for name, seconds in totals.items() if seconds), (len(places), 0.0)]

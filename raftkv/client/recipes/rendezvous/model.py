@@ -12,6 +12,8 @@ INIT_METHOD: Final = "init_method"
 TORCHFT: Final = "torchft"
 STORE: Final = "store"
 GONE: Final = "gone"
+UNSEEN_LISTED_MAX: Final = 4_096
+"""At most so many participants that have never come are listed: a run can ask for any number, and members list them."""
 
 
 class Participant(NamedTuple):
@@ -28,6 +30,11 @@ class Participant(NamedTuple):
     state: str
 
 
+def unseen(count: int) -> list[Participant]:
+    """The entries for participants that a run still needs, and of which nothing is known."""
+    return [Participant(None, "", "missing")] * min(count, UNSEEN_LISTED_MAX)
+
+
 class RendezvousRun(NamedTuple):
     """One run and its current round.
 
@@ -39,7 +46,7 @@ class RendezvousRun(NamedTuple):
             keeps the run alive.
         size_min: The number of participants that the run needs, or 0 if unknown.
         size_max: The largest number of participants, or 0 if unknown.
-        participants: The participants, including the missing ones.
+        participants: The participants, including the missing ones. Of those that have never come, 4,096 at most.
         cause: Why the round began or is awaited, or who closed the run. For torchft, why replicas wait and for whom.
         keys: The number of keys, if the run is a store.
     """

@@ -26,10 +26,12 @@ from raftkv.client.recipes.rendezvous.model import (
     STORE,
     TORCHFT,
     TORCHRUN,
+    UNSEEN_LISTED_MAX,
     FoundRun,
     Participant,
     RendezvousRun,
     state_by_lease,
+    unseen,
 )
 from raftkv.client.recipes.rendezvous.round import CLOSED_PREFIX, PREFIX, RANKS, close_round, round_prefix
 from raftkv.client.recipes.rendezvous.torchft_generation import OWNER_PREFIX, Generation
@@ -257,7 +259,7 @@ async def _read_init_method(kv: ClientOperations, found: FoundRun) -> Rendezvous
             size = int(keys[b"world_size"].value)
             ranks = [
                 Participant(rank, came.get(rank, "").partition(" ")[2], "waiting" if rank in came else "missing")
-                for rank in range(size)
+                for rank in sorted({*range(min(size, UNSEEN_LISTED_MAX)), *(rank for rank in came if 0 <= rank < size)})
             ]
             state = await state_by_lease(kv, keys[b"world_size"], "waiting")
             return RendezvousRun(found.run, INIT_METHOD, found.round, state, size, size, ranks)
@@ -297,7 +299,7 @@ async def _read_torchft(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     if has_ended:
         size = options.min_replicas, max(options.min_replicas, len(replicas))
         return RendezvousRun(found.run, TORCHFT, last.number, "ended", *size, replicas)
-    replicas += [Participant(None, "", "missing")] * (options.min_replicas - len(replicas))
+    replicas += unseen(options.min_replicas - len(replicas))
     following = next_quorum({name: Replica(call, 0) for name, call in calls.items()}, last, options, 0, 0)
     cause = ""
     if isinstance(following, Waiting) and following.reason:

@@ -231,12 +231,14 @@ def read_fields(message: bytes) -> dict[int, int | bytes]:
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """Return the varint at `position` and the position after it. Raises IndexError if the data ends first."""
+    """Return the varint at `position` and the position after it. Raises IndexError if it does not end in time."""
     number = shift = 0
     while data[position] > 0x7F:
         number |= (data[position] & 0x7F) << shift
         shift += 7
         position += 1
+        if shift > 63:
+            raise IndexError("a varint has at most ten bytes")
     return number | data[position] << shift, position + 1
 
 

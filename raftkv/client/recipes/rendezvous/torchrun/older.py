@@ -7,7 +7,7 @@ Their agents and today's cannot form one group. But they use the same key, so th
 import json
 from typing import Any, Final, NamedTuple
 
-from raftkv.client.recipes.rendezvous.model import Participant
+from raftkv.client.recipes.rendezvous.model import Participant, unseen
 
 PICKLE_START: Final = b"\x80"
 """The first byte of a pickle. Version 0.1.0 stores the pickled state without a line of JSON before it."""
@@ -75,13 +75,13 @@ class TorchrunRecord(NamedTuple):
 
 def participants(record: TorchrunRecord) -> list[Participant]:
     """The nodes of the last complete round, and those that wait for the next one."""
-    here = record.present if record.is_running else ()
+    here, waiting = set(record.present if record.is_running else ()), set(record.waiting)
     nodes = [
         Participant(rank, name, "present" if name in here else "missing")
         for rank, name in enumerate(record.nodes)
-        if name in here or name not in record.waiting
+        if name in here or name not in waiting
     ]
     nodes += [Participant(None, name, "waiting") for name in record.waiting]
     nodes += [Participant(None, name, "spare") for name in record.spares]
     unknown = 0 if record.is_running else record.size_min - len(nodes)
-    return nodes + [Participant(None, "", "missing")] * unknown
+    return nodes + unseen(unknown)

@@ -3,7 +3,15 @@
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import pages
-from raftkv.client.recipes.rendezvous.model import GONE, TORCHRUN, FoundRun, Participant, RendezvousRun, state_by_lease
+from raftkv.client.recipes.rendezvous.model import (
+    GONE,
+    TORCHRUN,
+    FoundRun,
+    Participant,
+    RendezvousRun,
+    state_by_lease,
+    unseen,
+)
 from raftkv.client.recipes.rendezvous.torchrun import older
 from raftkv.client.recipes.rendezvous.torchrun.records import (
     CLOSED,
@@ -50,7 +58,7 @@ def _participants(run: Run, census: Census) -> list[Participant]:
     found += [Participant(None, node.name, "stopping") for node in census.working if node.id not in census.ranked]
     waits = "spare" if is_running and len(run.ids) >= run.size_max else "waiting"
     found += [Participant(None, name, waits) for name in sorted(node.name for node in census.ready)]
-    return found + [Participant(None, "", "missing")] * (run.size_min - len(found) if run.state == WAITING else 0)
+    return found + unseen(run.size_min - len(found) if run.state == WAITING else 0)
 
 
 async def _read_older(kv: ClientOperations, found: FoundRun, key: KeyValue) -> RendezvousRun:
