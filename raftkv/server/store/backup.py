@@ -33,6 +33,15 @@ _SHA256_BYTES: Final = 32
 _ALIGNMENT: Final = 512  # of a snapshot saved by an etcd client, without its final hash
 _PIECE_BYTES: Final = 1 << 20
 _MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB raises it to the size of the file
+# The offset and the bytes by which the files of each program are recognized.
+_PACKERS: Final = {
+    "zip": (0, b"PK\3\4"),
+    "gzip": (0, b"\x1f\x8b"),
+    "bzip2": (0, b"BZh"),
+    "xz": (0, b"\xfd7zXZ\0"),
+    "zstd": (0, b"\x28\xb5\x2f\xfd"),
+    "tar": (257, b"ustar"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +143,8 @@ def verify(path: str) -> tuple[int, str]:
         magic, size_bytes, stated = TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
         if magic != MAGIC:
             if not _is_store_file(file, total_bytes):
+                if packer := _packer_of(file):
+                    raise Corruption(f"{path} is packed with {packer}: unpack it first")
                 raise Corruption(f"{path} is not a raftkv backup, or is truncated; it is no snapshot of etcd either")
             try:
                 check_whole(path, _MAP_BYTES)
@@ -157,6 +168,12 @@ def verify(path: str) -> tuple[int, str]:
     if not is_whole:
         raise Corruption(f"{path} is damaged: its checksum does not match")
     return size_bytes, digest.hexdigest()
+
+
+def _packer_of(file: BinaryIO) -> str:
+    """The program that has packed the file, or "". For example, k3s and RKE2 can zip their snapshots."""
+    start = os.pread(file.fileno(), _ALIGNMENT, 0)
+    return next((name for name, (offset, magic) in _PACKERS.items() if start.startswith(magic, offset)), "")
 
 
 def _is_store_file(file: BinaryIO, total_bytes: int) -> bool:

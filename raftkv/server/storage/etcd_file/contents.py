@@ -10,6 +10,7 @@
 """
 
 import json
+import re
 import struct
 from collections import Counter
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from raftkv.common.limits import DEFAULT_LIMITS, MIB, show_size
 from raftkv.errors import Unsupported
 from raftkv.server.storage.etcd_file.bbolt import BboltFile
+from raftkv.server.store.auth.permissions import Permission, is_valid_range
 from raftkv.server.store.auth.users import Auth, User, role_key, user_key
 from raftkv.server.store.leases.leases import Leases
 from raftkv.server.store.mvcc.records import DELETE_EVENT, HEADER, HEADER_BYTES, PUT_EVENT, key_of, unpack_header
@@ -31,6 +33,10 @@ from raftkv.wire.limit_changes import RULES
 from raftkv.wire.users import NAME_BYTES_MAX, READ, READWRITE
 from raftkv.wire.validate import LEASE_TTL_MS_MAX
 
+BCRYPT_COST_MAX: Final = 16
+"""Each step doubles the time of a login, for which all other logins at that member wait. This one takes seconds."""
+
+_BCRYPT: Final = re.compile(rb"\$2[a-z]?\$(\d\d)\$")
 _POSITION: Final = struct.Struct(">QcQ")
 _DELETION: Final = b"t"
 _LEASE_TTL, _LEASE_REMAINING = 2, 3  # numbers of fields
@@ -198,15 +204,13 @@ class EtcdContents:
     def _read_auth(self) -> Auth:
         auth = Auth()
         for name, value in self.file.items(b"authRoles"):
-            role, granted = _name_of("role", name), auth_pb2.Role.FromString(value).keyPermission
-            if not all(READ <= one.permType <= READWRITE for one in granted):
-                raise Unsupported(f"the role {role!r} has a permission of an unknown kind: {_WITHOUT_USERS}")
-            auth.roles[role] = [(one.permType, one.key, one.range_end) for one in granted]
+            role = _name_of("role", name)
+            auth.roles[role] = self._permissions_of(role, auth_pb2.Role.FromString(value))
         for name, value in self.file.items(b"authUsers"):
-            user = auth_pb2.User.FromString(value)
-            no_password = user.options.no_password
-            password = "" if no_password else user.password.decode(errors="replace")
-            auth.users[_name_of("user", name)] = User(password, no_password, sorted(user.roles), since=0)
+            user, record = _name_of("user", name), auth_pb2.User.FromString(value)
+            no_password = record.options.no_password
+            password = "" if no_password else _password_hash(user, record.password)
+            auth.users[user] = User(password, no_password, sorted(record.roles), since=0)
         state = dict(self.file.items(b"auth"))
         auth.enabled = state.get(b"authEnabled") == b"\1"
         auth.revision = max(1, int.from_bytes(state.get(b"authRevision", b"")[:8]))
@@ -215,6 +219,33 @@ class EtcdContents:
         self._need_count("roles_max", len(auth.roles))
         self._need_count("role_permissions_max", max(map(len, auth.roles.values()), default=0))
         return auth
+
+    def _permissions_of(self, role: str, record: auth_pb2.Role) -> list[Permission]:
+        """What the role permits in etcd, with each range once, because a later grant replaces only one entry."""
+        kinds: dict[tuple[bytes, bytes], Any] = {}
+        for one in record.keyPermission:
+            if not READ <= one.permType <= READWRITE:
+                raise Unsupported(f"the role {role!r} has a permission of an unknown kind: {_WITHOUT_USERS}")
+            # Older versions of etcd stored such ranges. There an empty key sorts last, and here it would sort first.
+            if not is_valid_range(one.key, one.range_end):
+                self.notes.append(
+                    f"the permission of the role {role!r} from {one.key[:_KEY_BYTES_SHOWN]!r} to "
+                    f"{one.range_end[:_KEY_BYTES_SHOWN]!r} covers no key in etcd, and is left out"
+                )
+            elif kinds.setdefault((one.key, one.range_end), one.permType) != one.permType:
+                kinds[one.key, one.range_end] = READWRITE  # the union of any two different kinds
+        return [(kind, *bounds) for bounds, kind in kinds.items()]
+
+
+def _password_hash(user: str, stored: bytes) -> str:
+    """A user's bcrypt hash, or "" for any other text, which etcd stores but accepts no login for."""
+    found = _BCRYPT.match(stored)
+    if found and int(found[1]) > BCRYPT_COST_MAX:
+        raise Unsupported(
+            f"the password of the user {user!r} has the bcrypt cost {int(found[1])}, and raftkv allows at most "
+            f"{BCRYPT_COST_MAX}: lower etcd's --bcrypt-cost and set the password again, or restore with --without-users"
+        )
+    return stored.decode(errors="replace") if found else ""
 
 
 def _name_of(kind: str, name: bytes) -> str:

@@ -1,12 +1,13 @@
 """The file of a backup: who may read it, what it may replace, and files that are none."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
-from raftkv.errors import ConfigError
-from raftkv.server.store.backup import BackupWriter, extract
+from raftkv.errors import ConfigError, Corruption
+from raftkv.server.store.backup import BackupWriter, extract, inspect
 from tests.unit.server.store.test_snapshot import made_snapshot
 
 
@@ -49,3 +50,13 @@ def test_a_restarted_backup_has_nothing_of_the_first_attempt(tmp_path):
     writer.write(b"data")
     writer.finish()
     assert (tmp_path / "backup.rkv").read_bytes() == b"data"
+
+
+@pytest.mark.parametrize(
+    ("form", "packer"), [("zip", "zip"), ("tar", "tar"), ("gztar", "gzip"), ("bztar", "bzip2"), ("xztar", "xz")]
+)
+def test_a_packed_file_is_named_as_such(tmp_path, form, packer):
+    (tmp_path / "snapshot").write_bytes(bytes(8192))
+    packed = shutil.make_archive(str(tmp_path / "packed"), form, tmp_path, "snapshot")
+    with pytest.raises(Corruption, match=f"is packed with {packer}: unpack it first"):
+        inspect(packed)
