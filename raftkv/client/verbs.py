@@ -1465,6 +1465,7 @@ class AsyncVerbs(AsyncWrites):
 
         Raises:
             UserNotFound: The user does not exist.
+            InvalidRequest: The user was added without a password, or the password has more than 1,024 bytes.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)

@@ -11,6 +11,8 @@ from binascii import a2b_base64, b2a_base64
 from os import urandom
 from typing import Final, NamedTuple
 
+from raftkv.errors import InvalidRequest
+
 LOG2_N: Final = 14
 LOG2_N_MAX: Final = 16
 R: Final = 8
@@ -31,7 +33,9 @@ class _Parts(NamedTuple):
 
 
 def hash_password(password: str, salt: bytes | None = None) -> str:
-    """The text to keep; `salt` is drawn when none is given."""
+    """The text to keep; `salt` is drawn when none is given. Raises InvalidRequest if no login would accept it."""
+    if len(password.encode(errors="surrogatepass")) > PASSWORD_BYTES_MAX:
+        raise InvalidRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
     salt = urandom(SALT_BYTES) if salt is None else salt
     key = _derive(password, LOG2_N, R, P, salt, KEY_BYTES)
     return f"scrypt${LOG2_N}${R}${P}${_encode(salt)}${_encode(key)}"

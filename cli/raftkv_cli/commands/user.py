@@ -31,6 +31,8 @@ def password_for(call: Call, name: str, given: str | None = None) -> str:
     """
     is_empty = call.flag("--empty-password")
     if "--new-user-password" in call.options:
+        if given not in (None, call.text("--new-user-password")):
+            raise UsageError("NAME:PASSWORD and --new-user-password give two passwords: leave one out")
         given = call.text("--new-user-password")
     password = given if given is not None else "" if is_empty else new_password(name)
     if is_empty and password:

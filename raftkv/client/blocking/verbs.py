@@ -1441,6 +1441,7 @@ class Verbs(Writes):
 
         Raises:
             UserNotFound: The user does not exist.
+            InvalidRequest: The user was added without a password, or the password has more than 1,024 bytes.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         self._write([USER_CHANGE_PASSWORD, 0, name, self._kv_engine.hash(password)], timeout)

@@ -165,6 +165,7 @@ def test_output_of_users_roles_and_status(cli, cluster):
         ["user", "add"],
         ["user", "add", "ann", "r"],
         ["user", "add", "ann:x", "--no-password"],
+        ["user", "add", "ann:x", "--new-user-password", "y"],
         ["user", "list", "--no-password"],
         ["user", "passwd", "ann", "--no-password"],
         ["user", "grant-role", "ann"],

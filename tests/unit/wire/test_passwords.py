@@ -2,8 +2,9 @@
 
 import pytest
 
+from raftkv.errors import InvalidRequest
 from raftkv.wire import passwords
-from raftkv.wire.passwords import hash_password, is_password_hash, verify_password
+from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password, is_password_hash, verify_password
 
 SALT = b"salt-of-16-bytes"
 
@@ -63,3 +64,10 @@ def test_invalid_and_too_expensive_hashes_are_rejected(text: str) -> None:
 
 def test_a_password_of_a_megabyte_is_not_hashed() -> None:
     assert not verify_password("x" * (1 << 20), hash_password("secret"))
+
+
+def test_a_password_that_no_login_would_accept_is_not_hashed() -> None:
+    longest = "ü" * (PASSWORD_BYTES_MAX // 2)
+    assert verify_password(longest, hash_password(longest))
+    with pytest.raises(InvalidRequest, match="at most 1024 bytes"):
+        hash_password(longest + "x")

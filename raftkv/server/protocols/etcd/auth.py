@@ -10,7 +10,12 @@ from raftkv.server.api import audit
 from raftkv.server.protocols.etcd.admin_requests import authorize_audited
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.server import EtcdServer
-from raftkv.server.protocols.etcd.translate.auth import change_password_command, has_password, user_add_command
+from raftkv.server.protocols.etcd.translate.auth import (
+    change_password_command,
+    check_no_hash,
+    has_password,
+    user_add_command,
+)
 from raftkv.wire import builders
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import CHANGED_DURING_LOGIN
@@ -40,6 +45,7 @@ async def authenticate(server: EtcdServer, call: RpcCall, request: rpc.Authentic
 
 async def user_add(server: EtcdServer, call: RpcCall, request: rpc.AuthUserAddRequest) -> rpc.AuthUserAddResponse:
     authorize_audited(server, [USER_ADD, 0, request.name], call.caller)
+    check_no_hash(request)
     password_hash = ""
     if has_password(request):
         password_hash = await server.api.authenticator.hash_password(request.password)
@@ -52,6 +58,7 @@ async def change_password(
 ) -> rpc.AuthUserChangePasswordResponse:
     """Also ends the logins and tokens of the user."""
     authorize_audited(server, [USER_CHANGE_PASSWORD, 0, request.name], call.caller)
+    check_no_hash(request)
     password_hash = await server.api.authenticator.hash_password(request.password)
     answer = await server.api.execute(change_password_command(request, password_hash), call.caller, call.timeout_ms)
     return rpc.AuthUserChangePasswordResponse(header=server.header(answer[1]))

@@ -12,6 +12,7 @@ from raftkv.errors import (
     AuthNotEnabled,
     AuthOldRevision,
     InvalidAuthManagement,
+    InvalidRequest,
     PermissionNotGiven,
     PermissionNotGranted,
     RoleEmpty,
@@ -26,7 +27,7 @@ from raftkv.errors import (
 )
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.auth.permissions import Permission, is_valid_range
-from raftkv.server.store.auth.users import IssuedToken, User, quota_key, role_key, user_key
+from raftkv.server.store.auth.users import Auth, IssuedToken, User, quota_key, role_key, user_key
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.users import (
     AUTH_DISABLE,
@@ -104,8 +105,22 @@ def _user_delete(state: "State", command: Command) -> Answer:
     return _done(state, user_key(name))
 
 
+def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> None:
+    """Raises InvalidRequest for a USER_CHANGE_PASSWORD whose password apply would drop.
+
+    The leader calls it before the log, because members of earlier releases must apply each entry in the same way.
+    """
+    user = auth.users.get(command[2])
+    # Any other caller gets `permission_denied` from apply, and learns nothing about the user.
+    if user is not None and user.no_password and (not auth.enabled or auth.has_root_role(caller)):
+        raise InvalidRequest(
+            f"user {command[2]!r} was added with --no-password, and cannot get a password: "
+            "delete the user, add it with a password, and grant its roles again"
+        )
+
+
 def _change_password(state: "State", command: Command) -> Answer:
-    """A user without a password stays without one, as in etcd. Its logins end nevertheless."""
+    """A user without a password stays without one, as in etcd. See `check_password_is_used`."""
     _, _, name, password = command
     user = _user(state, name)
     if not user.no_password:

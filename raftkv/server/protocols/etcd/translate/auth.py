@@ -6,6 +6,7 @@ make a token, or check how the members are connected.
 
 from typing import Final
 
+from raftkv.errors import InvalidRequest
 from raftkv.server.protocols.etcd.translate.methods import method
 from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
 from raftkv.wire import builders
@@ -14,8 +15,16 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 
 
 def has_password(request: rpc.AuthUserAddRequest) -> bool:
-    """Whether the new user gets a password, possibly an empty one. As in etcd, a hash in the request is ignored."""
+    """Whether the new user gets a password, possibly an empty one. Raises InvalidRequest if it would be dropped."""
+    if request.options.no_password and request.password:
+        raise InvalidRequest("no_password and a password exclude each other")
     return not request.options.no_password
+
+
+def check_no_hash(request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest) -> None:
+    """Raises InvalidRequest for a password that comes as a hash: ignoring it would give the user an empty password."""
+    if request.hashedPassword:
+        raise InvalidRequest("hashedPassword is not supported: send the password itself")
 
 
 def user_add_command(request: rpc.AuthUserAddRequest, password_hash: str) -> Command:

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.errors import InvalidRequest
 from raftkv.server.protocols.etcd.translate.auth import (
     AUTH_METHODS,
     change_password_command,
@@ -68,10 +69,13 @@ def test_commands(name: str, request_: Any, command: list[Any]) -> None:
 
 
 def test_new_users() -> None:
-    request = rpc.AuthUserAddRequest(name="u", password="secret", hashedPassword="of the client, and not looked at")
+    request = rpc.AuthUserAddRequest(name="u", password="secret")
     assert has_password(request)
     assert user_add_command(request, HASH) == [users.USER_ADD, 0, "u", HASH, False]
     request.options.no_password = True
+    with pytest.raises(InvalidRequest, match="exclude each other"):
+        has_password(request)
+    request.password = ""
     assert not has_password(request)
     assert user_add_command(request, "") == [users.USER_ADD, 0, "u", "", True]
     changed = change_password_command(rpc.AuthUserChangePasswordRequest(name="u", password="x"), HASH)
