@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.errors import AuthFailed, LeaseExists, PermissionDenied
+from raftkv.errors import AuthFailed, InvalidRequest, LeaseExists, PermissionDenied
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -365,3 +365,31 @@ def test_clients_go_on_while_leaders_die_and_passwords_change(make_cluster):
 
     asyncio.run(stories())
     wait_until(lambda: json.loads(cluster.leader().http_get("/health")[1])["health"] == "true", "health to be open")
+
+
+def test_a_password_is_used_or_refused(guarded, root):
+    root.user_add("cert", None)
+    root.user_add("pat", "old")
+    with pytest.raises(InvalidRequest, match="'cert' was added with --no-password"):
+        root.user_change_password("cert", "new")
+    with pytest.raises(InvalidRequest, match="at most 1024 bytes"):
+        root.user_change_password("pat", "x" * 1025)
+    refused = [
+        ("UserChangePassword", rpc.AuthUserChangePasswordRequest(name="cert", password="new"), "--no-password"),
+        ("UserChangePassword", rpc.AuthUserChangePasswordRequest(name="pat", hashedPassword="eA=="), "hashedPassword"),
+        ("UserChangePassword", rpc.AuthUserChangePasswordRequest(name="pat", password="x" * 1025), "1024 bytes"),
+        ("UserAdd", rpc.AuthUserAddRequest(name="new", hashedPassword="eA=="), "hashedPassword"),
+        ("UserAdd", rpc.AuthUserAddRequest(name="new", password="x", options={"no_password": True}), "exclude"),
+    ]
+    for node in guarded.nodes:
+        metadata = (("token", token_of(node.client_endpoint, ROOT)),)
+        with grpc.insecure_channel(node.client_endpoint) as channel:
+            for method, request, text in refused:
+                call = channel.unary_unary(f"/etcdserverpb.Auth/{method}")
+                with pytest.raises(grpc.RpcError, match=text) as caught:
+                    call(request.SerializeToString(), timeout=20, metadata=metadata)
+                assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+        assert token_of(node.client_endpoint, ("pat", "old"))
+    assert "new" not in root.user_list()
+    root.user_delete("cert")
+    root.user_delete("pat")

@@ -3,8 +3,9 @@
 These rules are not part of apply. So they hold in every format of the store, a refused write does not reach the log,
 and apply does not depend on sizes that each member counts in its own time. What an admitted write may take is claimed
 until it is answered, so that a burst of writes cannot exceed a limit.
+A password that apply would drop is refused here, too.
 
-The errors are those of a full cluster, because clients of all versions, and those of etcd, know how to handle them.
+The errors of limits are those of a full cluster, because clients of all versions, and those of etcd, can handle them.
 """
 
 from typing import Final, Hashable, Sequence
@@ -14,6 +15,7 @@ from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
 from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
+from raftkv.server.store.auth.commands import check_password_is_used
 from raftkv.server.store.auth.tenants import expected_tenant
 from raftkv.server.store.pools.counts import Holder, holders_of
 from raftkv.server.store.store import Store
@@ -21,7 +23,7 @@ from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_ove
 from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
 from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
-from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS
+from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
 
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
 """On top of a small quota."""
@@ -33,7 +35,7 @@ WIDE_SHARE_PERCENT: Final = 90
 """The share of a whole pool, and of a tenant in all pools: a tenant that has its share in one pool leaves room."""
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
-COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED}
+COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED, USER_CHANGE_PASSWORD}
 """Without a user, only these writes can be refused here."""
 _SESSIONS: Final = "sessions"
 _ERRORS: Final[dict[str, tuple[type[RaftKVError], str]]] = {
@@ -120,6 +122,8 @@ class Shares:
                     wanted += self._of_quota(store, role, QUOTA_POOL_REQUESTS, 1, is_reserved)
                 tenant = expected_tenant(store.auth, store.pools, user, command)
                 wanted += self._pool_request(store, holders_of(user, command[4], tenant))
+        elif command[0] == USER_CHANGE_PASSWORD:
+            check_password_is_used(store.auth, user, command)
         else:
             for role in roles:
                 if QUOTA_BYTES in store.auth.quotas[role]:

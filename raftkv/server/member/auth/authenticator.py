@@ -18,7 +18,6 @@ from raftkv.errors import (
     AuthOldRevision,
     InsecurePeers,
     InvalidAuthToken,
-    InvalidRequest,
     Overloaded,
     RaftKVError,
 )
@@ -32,7 +31,7 @@ from raftkv.server.store.tally import Tally, is_over_share, share_text
 from raftkv.server.support import audit_log
 from raftkv.wire import builders
 from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
-from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
+from raftkv.wire.passwords import hash_password
 
 log = logging.getLogger("raftkv.authn")
 
@@ -171,8 +170,6 @@ class Authenticator:
 
     async def hash_password(self, password: str) -> str:
         """The hash to store for a new password. Raises InvalidRequest, Overloaded."""
-        if len(password.encode(errors="surrogatepass")) > PASSWORD_BYTES_MAX:
-            raise InvalidRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
         text: str = await self._password_verifier.run(lambda: hash_password(password))
         return text
 

@@ -206,6 +206,18 @@ def test_a_new_password_ends_the_login_at_once(secured: SecuredCluster) -> None:
     assert secured.read(again, [GET, 0, b"a/1"]) == ["ok"]
 
 
+def test_a_password_that_apply_would_drop_does_not_reach_the_log(secured: SecuredCluster) -> None:
+    secured.do(USER_ADD, "cert", "", True)
+    store = secured.leader.storage.store
+    applied_index = store.applied_index
+    assert secured.write(secured.root, USER_CHANGE_PASSWORD, "cert", HASH) == "invalid_request"
+    assert store.applied_index == applied_index
+    assert secured.write(secured.ann, USER_CHANGE_PASSWORD, "cert", HASH) == "permission_denied"
+    assert secured.write(secured.root, USER_CHANGE_PASSWORD, "nobody", HASH) == "user_not_found"
+    secured.do(AUTH_DISABLE)
+    assert secured.write(ANONYMOUS, USER_CHANGE_PASSWORD, "cert", HASH) == "invalid_request"
+
+
 def test_permissions_of_lease_requests(secured: SecuredCluster):
     assert secured.write(secured.ann, LEASE_GRANT, 7, 60_000) == "ok"
     assert secured.write(secured.ann, PUT, b"a/leased", b"", 7, 0) == "ok"
