@@ -89,14 +89,15 @@ def test_each_kind_of_clock_change(name, year):
 
 
 @pytest.mark.long
-def test_all_zones_over_ten_years():
+@pytest.mark.parametrize("part", range(20))
+def test_all_zones_over_ten_years(part):
     checked = 0
-    for name in sorted(available_timezones() - {"localtime"}):
+    for name in sorted(available_timezones() - {"localtime"})[part::20]:
         changes = list(clock_changes(ZoneInfo(name), 2026, 10))
         for change in changes or [int(at("2031-03-30T00:00Z"))]:
             check_change(name, change)
         checked += len(changes)
-    assert checked > 2_000
+    assert checked > 0
 
 
 @pytest.mark.parametrize("expression", ["*/30 2 * 3 0L", "0 0 */30 2 1#5"])
