@@ -19,6 +19,7 @@ from raftkv.common.units import NO_NODE, Milliseconds, NodeId
 from raftkv.errors import (
     LeadershipLost,
     NoQuorum,
+    NoSpace,
     NotLeader,
     Overloaded,
     RaftKVError,
@@ -53,6 +54,7 @@ from raftkv.wire.commands import (
     READS,
     RESERVED,
     SERIALIZABLE,
+    SET_ALARM,
     SYSTEM_WRITES,
     Answer,
     Command,
@@ -517,7 +519,11 @@ class Service:
                 self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
             self._system_proposals.propose_missing(
-                now_ms, self._clock_ms(), leading=raft.role == LEADER, delays_alarm=self.space.delays_alarm
+                now_ms,
+                self._clock_ms(),
+                leading=raft.role == LEADER,
+                delays_alarm=self.space.delays_alarm,
+                ends_alarms=self.space.has_majority_with_room,
             )
 
     def _on_pause(self, now_ms: Milliseconds) -> None:
@@ -682,8 +688,10 @@ class Service:
         raft, limits = self._raft, self._limits
         if self.is_closing or not raft.is_leader or raft.lacks_store:
             return self._refusal_on_follower()
-        if self.write_block is not None or group.commands[0][0] in SYSTEM_WRITES:
-            return self.write_block  # members' own writes are few, and must get through when clients send too much
+        if group.commands[0][0] in SYSTEM_WRITES:  # they are few, and must get through when clients send too much
+            return self._refusal_of_system_write(group.commands[0])
+        if self.write_block is not None:
+            return self.write_block
         if self.may_lack_store and self.no_store is not None:
             return self.refusal_without_store()  # only now, because the write that founds the cluster needs no store
         queue, proposals = self._write_queue, self._proposed_writes
@@ -693,6 +701,11 @@ class Service:
             return refusal_of_writes(limits, commands, size_bytes)
         user = group.caller.user
         return refusal_of_user(limits, queue, user, commands, size_bytes) if user else None
+
+    def _refusal_of_system_write(self, command: Command) -> RaftKVError | None:
+        if command[0] == SET_ALARM and command[3] and not self.space.accepts_alarm(command[2]):
+            return NoSpace("no alarm is raised, because a majority of the members is within its quota")
+        return self.write_block
 
     def _submit_first(self, group: Group) -> None:
         """Proposals of the lessor and compactions by size go to the front of the queue, so that load delays neither."""

@@ -2,6 +2,7 @@
 
 The stores of the members differ in size, so the leader asks the others for theirs. All have the same history, so it
 takes that figure from its own store. A compaction is an ordinary COMPACT, which every version applies.
+The majority decides: a minority that is fuller, or has a lower quota, causes no compaction, no delay and no alarm.
 Slowed writes wait in the leader's queue; small ones and those that need no space pass them.
 """
 
@@ -11,6 +12,7 @@ from typing import Callable, Final, NamedTuple, Sequence
 from raftkv.common.limits import KIB, MIB, Limits
 from raftkv.common.units import Milliseconds, NodeId, Revision
 from raftkv.server.raft.node import Raft
+from raftkv.server.raft.quorum import has_quorum
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.system_proposals import QUOTA_CLEARED_PERCENT
@@ -89,7 +91,7 @@ class _Member:
 
 
 class SpaceControl:
-    """Decides on compactions by size, and on how many bytes the leader may propose until the next tick."""
+    """Decides on compactions by size, on alarms, and on how many bytes the leader may propose until the next tick."""
 
     def __init__(
         self,
@@ -107,6 +109,7 @@ class SpaceControl:
         self._ask_member = ask_member
         self._own = _Member()
         self._others: dict[NodeId, _Member] = {}
+        self._sizes: dict[NodeId, StoreSize] = {}  # those known at the last tick; a follower knows only its own
         self.written_bytes = 0  # the leader adds each entry that it proposes, and takes it from `credit_bytes`
         self._is_compacting = False  # a COMPACT is proposed and not answered
         self._next_compaction_ms: Milliseconds = 0
@@ -119,7 +122,7 @@ class SpaceControl:
         self.takes_answers = True
         self.credit_bytes = UNLIMITED_BYTES  # what may still be proposed until the next tick
         self.is_slowing = False  # only writes that fit into the credit are proposed
-        self.delays_alarm = False  # this store is over its quota, but history is about to give way
+        self.delays_alarm = False  # this member raises no alarm: history is about to give way, or a majority has room
         self.compactions = 0
         self.slowed_ms: Milliseconds = 0
 
@@ -143,23 +146,29 @@ class SpaceControl:
         if store.revision != self._revision:
             self._revision, self._revision_since_ms = store.revision, now_ms
         self._own.note(own, now_ms)
-        sizes = [(self._own, own._replace(used_bytes=own.used_bytes + pending_bytes))]
+        own = own._replace(used_bytes=own.used_bytes + pending_bytes)
+        self._sizes = {self._raft.node_id: own}
         if self._raft.is_leader and store.cluster_id:
-            sizes += self._sizes_of_others(now_ms)
+            self._sizes |= self._sizes_of_others(now_ms)
         elif self._others:
             self._others = {}
+        for member in (self._own, *self._others.values()):
+            if member.size is not None and not self._is_freeing(member.size):
+                member.progress_ms = now_ms
+        sizes = [(self._others.get(node_id, self._own), self._sizes[node_id]) for node_id in self._emptiest_majority()]
 
         freed_revisions: list[Revision] = []  # of the members for which writes are slowed
         free_bytes = UNLIMITED_BYTES
+        any_gives_way = False
         for member, size in sizes:
             gives_way = self._make_room(member, size, now_ms)
-            if member is self._own:
-                self._decide_on_alarm(size, now_ms, gives_way=gives_way)
+            any_gives_way = any_gives_way or gives_way
             if gives_way and _is_above(size, SLOW_PERCENT):
                 freed_revisions.append(size.freed_revision)
             # If no history can give way, slow writes would only put off the alarm.
             if gives_way or size.used_bytes < size.quota_bytes:
                 free_bytes = min(free_bytes, size.quota_bytes - size.used_bytes)
+        self._decide_on_alarm(own, now_ms, gives_way=any_gives_way)
 
         is_slowing = bool(freed_revisions) and not self._lets_oldest_pass(min(freed_revisions), free_bytes, now_ms)
         credit_bytes = max(free_bytes // FAST_DIVISOR, 2 * CREDIT_BYTES_MIN)
@@ -171,6 +180,29 @@ class SpaceControl:
         if is_readable and not store.history.is_measured and any(_is_above(size, MEASURE_PERCENT) for _, size in sizes):
             store.history.measure()
 
+    def accepts_alarm(self, node_id: NodeId) -> bool:
+        """On the leader: whether that member may raise its alarm, because no majority is left within its quota."""
+        full = {node_id, *(other for other, size in self._sizes.items() if _is_above(size, 100))}
+        return not self._has_quorum_without(full)
+
+    @property
+    def has_majority_with_room(self) -> bool:
+        """On the leader: whether a majority has reported room and has no alarm. The alarms of the others end then."""
+        with_room = {node_id for node_id, size in self._sizes.items() if not _is_above(size, QUOTA_CLEARED_PERCENT)}
+        return has_quorum(self._raft.configuration, with_room - self._state_machine.store.full_members)
+
+    def _emptiest_majority(self) -> list[NodeId]:
+        """The members whose size is known, without the fullest ones that a majority can do without. At least one."""
+        sizes = self._sizes
+        node_ids = sorted(sizes, key=lambda node_id: sizes[node_id].used_bytes / sizes[node_id].quota_bytes)
+        while len(node_ids) > 1 and self._has_quorum_without(sizes.keys() - node_ids[:-1]):
+            node_ids.pop()
+        return node_ids
+
+    def _has_quorum_without(self, node_ids: set[NodeId]) -> bool:
+        configuration = self._raft.configuration
+        return has_quorum(configuration, configuration.members() - node_ids)
+
     def _lets_oldest_pass(self, freed_revision: Revision, free_bytes: int, now_ms: Milliseconds) -> bool:
         """Whether writes are proposed in order for one tick. Without that, small writes would starve a large one."""
         has_freed = freed_revision > self._passed_revision and free_bytes > 0
@@ -180,11 +212,11 @@ class SpaceControl:
         self._passed_revision, self._passed_ms = freed_revision, now_ms
         return True
 
-    def _sizes_of_others(self, now_ms: Milliseconds) -> list[tuple[_Member, StoreSize]]:
+    def _sizes_of_others(self, now_ms: Milliseconds) -> dict[NodeId, StoreSize]:
         """The sizes that are known, plus what was proposed since. Asks for new ones."""
         node_ids = sorted(self._raft.configuration.members() - {self._raft.node_id})
         self._others = {node_id: self._others.get(node_id) or _Member() for node_id in node_ids}
-        sizes = []
+        sizes = {}
         for node_id, member in self._others.items():
             size, written_bytes = member.size, self.written_bytes - member.written_at_report
             is_filling = size is not None and _is_above(size, COMPACT_PERCENT)
@@ -197,16 +229,18 @@ class SpaceControl:
             if size is not None and now_ms - member.reported_ms <= REPORT_AGE_MS_MAX:
                 if member.is_older and member.reported_ms >= self._next_compaction_ms + OLDER_FREEING_MS:
                     size = size._replace(freed_revision=self._state_machine.store.compaction.done)
-                sizes.append((member, size._replace(used_bytes=size.used_bytes + written_bytes)))
+                sizes[node_id] = size._replace(used_bytes=size.used_bytes + written_bytes)
         return sizes
+
+    def _is_freeing(self, size: StoreSize) -> bool:
+        """Whether the size includes history that is compacted already."""
+        return self._state_machine.store.compact_revision > max(size.freed_revision, 1)
 
     def _make_room(self, member: _Member, size: StoreSize, now_ms: Milliseconds) -> bool:
         """Compact, on the leader, if this member needs it. Returns whether its store is going to shrink."""
         store = self._state_machine.store
-        if store.compact_revision > max(size.freed_revision, 1):
-            # Its size includes history that is compacted already, so it is no reason to compact more.
+        if self._is_freeing(size):  # so its size is no reason to compact more
             return now_ms - member.progress_ms <= STALL_MS_MAX
-        member.progress_ms = now_ms
         if not _is_above(size, COMPACT_PERCENT):
             return False
         if not store.history.is_measured:
@@ -248,7 +282,8 @@ class SpaceControl:
             self._over_quota_since_ms = None
         elif self._over_quota_since_ms is None:
             self._over_quota_since_ms = now_ms
-        self.delays_alarm = (
+        is_outvoted = self._raft.is_leader and not self.accepts_alarm(self._raft.node_id)
+        self.delays_alarm = is_outvoted or (
             gives_way
             and excess_bytes <= max(size.quota_bytes // 10, ALARM_EXCESS_BYTES)
             and (self._over_quota_since_ms is None or now_ms - self._over_quota_since_ms < ALARM_DELAY_MS_MAX)

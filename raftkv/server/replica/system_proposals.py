@@ -112,11 +112,11 @@ class SystemProposals:
         self.is_due = True  # check again at the next tick, not after the usual interval
 
     def propose_missing(
-        self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool
+        self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool, ends_alarms: bool
     ) -> None:
         """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time.
 
-        `delays_alarm`: history is about to give way, so a store over its quota raises no alarm yet.
+        `delays_alarm`: a store over its quota raises no alarm yet. `ends_alarms`: a majority has room (space.py).
         """
         self.is_due = False
         store = self._state_machine.store
@@ -136,6 +136,8 @@ class SystemProposals:
             self._propose_unless_repeated(builders.set_alarm(record[0], is_on=not has_alarm), now_ms)
         elif not leading:
             return
+        elif ends_alarms and store.full_members:  # a member that is down, or has a lower quota, would keep its alarm
+            self._propose(builders.set_alarm(min(store.full_members), is_on=False), now_ms)
         elif (deadline_ms := store.pool_deadline_ms) is not None and deadline_ms <= clock_ms:
             self._propose(builders.pool_tick(), now_ms)
         elif (deadline_ms := store.earliest_deadline_ms) is not None and deadline_ms <= clock_ms:

@@ -1,6 +1,7 @@
 """History gives way before writes are refused: compaction by size, and slowed writes."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -153,34 +154,92 @@ class OlderService:
         return getattr(self._service, name)
 
 
+def enlarge(monkeypatch, member, extra_bytes):
+    """Its store is larger than the others, which is the same as a lower quota."""
+    keyspace = member.storage.store.keyspace
+    used_bytes = keyspace.used_bytes
+    monkeypatch.setattr(keyspace, "used_bytes", lambda: used_bytes() + extra_bytes)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_older", [False, True])
-def test_the_fullest_member_decides(monkeypatch, is_older):
+def test_a_fuller_majority_decides(monkeypatch, is_older):
     rig = Rig()
-    follower = rig.cluster.followers()[0]
-    keyspace = follower.storage.store.keyspace
-    used_bytes = keyspace.used_bytes
-    monkeypatch.setattr(keyspace, "used_bytes", lambda: used_bytes() + QUOTA // 2)
 
-    def answer_with_status(request_id, source, payload):
+    def answer_with_status(follower, request_id, source, payload):
         group = follower.service._forwarding.receive(request_id, source, payload, 0)
-        status = {"db_size_in_use_bytes": keyspace.used_bytes(), "quota_bytes": QUOTA}
+        status = {"db_size_in_use_bytes": follower.storage.store.keyspace.used_bytes(), "quota_bytes": QUOTA}
         group.sink.on_answers(group, [[OK, {"status": status}]])
 
-    if is_older:
-        follower.service = OlderService(follower.service, answer_with_status)
+    for follower in rig.cluster.followers():
+        enlarge(monkeypatch, follower, QUOTA // 2)
+        if is_older:
+            follower.service = OlderService(follower.service, partial(answer_with_status, follower))
     rig.run(250, flood_bytes=(2 if is_older else 30) * KIB)
     assert (rig.had_alarm, set(rig.flooder.ends)) == (False, {"ok"})
     assert rig.leader.service.space.compactions > 1
 
 
-@pytest.mark.long
-def test_a_member_that_frees_nothing_does_not_slow_the_others_for_ever():
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_minority_over_its_quota_costs_the_others_no_write_and_no_history(monkeypatch, leads):
     rig = Rig()
-    stalled = rig.cluster.followers()[0].node_id
-    rig.stalled.add(stalled)
+    enlarge(monkeypatch, rig.leader if leads else rig.cluster.followers()[0], QUOTA)
+    rig.run(1)
+    for _ in range(10):
+        rig.other.put(rig.leader, b"k", 80 * KIB)
+        rig.run(5)
+    assert (rig.had_alarm, rig.other.ends, rig.store.compact_revision) == (False, {"ok": 10}, -1)
+
+
+def test_a_leader_over_its_quota_goes_on_with_its_other_proposals(monkeypatch):
+    cluster = MiniCluster(Limits(quota_bytes=QUOTA, history_revisions_max=2))
+    leader = cluster.elect()
+    enlarge(monkeypatch, leader, QUOTA)
+    for _ in range(5):
+        Client().put(leader, b"k", 1)
+    cluster.pass_time(1_500)
+    assert leader.storage.store.compact_revision == leader.storage.store.revision - 2
+
+
+def test_a_majority_over_its_quota_raises_the_alarm_although_the_leader_has_room(monkeypatch):
+    rig = Rig()
+    for follower in rig.cluster.followers():
+        enlarge(monkeypatch, follower, QUOTA)
+    rig.run(60)
+    assert rig.store.full_members == {follower.node_id for follower in rig.cluster.followers()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", ["a follower is down", "the leader is down", "a follower stays over its quota"])
+def test_the_alarm_of_a_minority_ends_when_the_majority_has_room(monkeypatch, fate):
+    rig = Rig()
+    rig.fill(105)
+    rig.run(30)
+    assert rig.store.full_members == {1, 2, 3}
+    sick = rig.leader if fate == "the leader is down" else rig.cluster.followers()[0]
+    if fate.endswith("down"):
+        rig.cluster.cut.add(sick.node_id)
+        rig.leader = rig.cluster.elect()
+    else:
+        enlarge(monkeypatch, sick, QUOTA)
+    rig.run(100)
+    assert rig.store.full_members == {1, 2, 3}, "nothing was deleted yet"
+    rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/", b"b0", 0], 20)
+    rig.run(200)
+    rig.had_alarm = False
+    rig.flooder.put(rig.leader, b"after", 1)
+    rig.run(40)
+    rig.cluster.cut.clear()
+    rig.run(100)
+    assert (rig.flooder.ends, rig.had_alarm) == ({"ok": 1}, False)
+
+
+@pytest.mark.long
+def test_members_that_free_nothing_do_not_slow_the_writes_for_ever():
+    rig = Rig()
+    rig.stalled = {follower.node_id for follower in rig.cluster.followers()}
     rig.run(STALL_MS_MAX // TICK_MS + 120, flood_bytes=30 * KIB)
-    assert rig.store.full_members == {stalled}, "the alarm names it"
+    assert rig.store.full_members == rig.stalled, "the alarm names them"
     rig.stalled.clear()
     rig.run(100)
     assert not rig.store.full_members
