@@ -319,6 +319,7 @@ class Raft(State):
             progress.state,
             len(progress.inflight.messages),
             self.may_take_over(progress),
+            progress.unhealthy,
         )
 
 

@@ -67,6 +67,7 @@ class ProgressView:
     state: str
     in_flight: int
     recently_active: bool
+    unhealthy: bool
 
 
 class Progress:

@@ -96,7 +96,7 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
         raise TransferRefused("all other voters are stopping" if is_any_stopping else "no other voter answers")
     candidates = [progress for progress in candidates if progress.node_id not in avoid]
     if not candidates:
-        raise TransferRefused("every reachable voter was already tried")
+        raise TransferRefused("every reachable voter was already tried, or cannot lead either")
     enough = state.log.last_index - state.limits.transfer_lag_entries_max
     healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
     # A follower is probed after its connection broke. So is every follower of a new leader, until its first answer.

@@ -23,7 +23,8 @@ class UnhealthyLeaderPolicy:
     Without a snapshot no write is refused, but the followers that need it may be missing from the majority, so that
     nothing is committed. One attempt is not enough: the target may have the same problem and transfer back, the
     transfer may fail, and a member with a bad disk may be elected. So the leader retries while the problem lasts, with
-    a voter that it has not tried yet, until it has tried all of them.
+    a voter that it has not tried yet, until it has tried all of them. A voter that reports a problem itself is never
+    the target: if all disks are full, the leader stays, because each election uses up room in the logs.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -66,13 +67,14 @@ class UnhealthyLeaderPolicy:
             if not self._tried >= others:
                 self._not_before_ms = 0  # if leadership returns from an unhealthy member, try the next one at once
             return False
-        if not others or raft.is_transferring or now_ms < self._not_before_ms:
+        unhealthy = {peer for peer in others if (view := raft.progress_of(peer)) is not None and view.unhealthy}
+        if others == unhealthy or raft.is_transferring or now_ms < self._not_before_ms:
             return False
         if self._tried >= others:
             self._tried.clear()
         self._not_before_ms = now_ms + RETRY_MS
         try:
-            raft.transfer_leadership(avoid=self._tried)
+            raft.transfer_leadership(avoid=self._tried | unhealthy)
         except TransferRefused:
             self._tried.clear()  # every reachable voter was already tried
             raise
@@ -98,8 +100,8 @@ class LeaderPriorityPolicy:
     slow or partitioned costs nothing. Members publish their priorities through the log, so all of them compare the same
     numbers.
 
-    A voter is able to lead if it answers, and if at every check for a while it had on its disk all that the leader's
-    log held at the check before. A member with a stalled disk does not. After a failed transfer the leader pauses,
+    A voter is able to lead if it answers and reports no problem, and if at every check for a while it had on its disk
+    all that the leader's log held at the check before. After a failed transfer the leader pauses,
     twice as long each time. A transfer also counts as failed if leadership returns within a minute.
     """
 
@@ -155,6 +157,7 @@ class LeaderPriorityPolicy:
             if (
                 view is not None
                 and view.recently_active
+                and not view.unhealthy
                 and view.state == REPLICATE
                 and view.match_index >= self._index_before
             ):

@@ -116,6 +116,33 @@ def test_when_leadership_returns_the_next_voter_is_tried_at_once():
     assert solo.raft.transfer_target == 3
 
 
+def report(solo: Solo, peer: int, *, unhealthy: bool) -> None:
+    answer = solo.heartbeat_response(peer, 0)
+    answer.unhealthy = unhealthy
+    solo.step(answer)
+
+
+@pytest.mark.parametrize("recovers", [2, 3])
+def test_the_leader_stays_while_all_disks_are_full(recovers):
+    solo = leading()
+    policy = UnhealthyLeaderPolicy(solo.raft)
+    for peer in (2, 3):
+        report(solo, peer, unhealthy=True)
+    assert not any(policy.transfer_if_unhealthy(now_ms, FULL) for now_ms in range(0, 100_000, 500))
+    report(solo, recovers, unhealthy=False)
+    assert policy.transfer_if_unhealthy(100_000, FULL)
+    assert solo.raft.transfer_target == recovers
+
+
+def test_a_full_voter_is_no_target_when_the_other_one_is_down():
+    solo = leading()
+    for _ in range(TIMEOUT):
+        solo.tick()
+        report(solo, 2, unhealthy=True)
+    with pytest.raises(TransferRefused, match="cannot lead either"):
+        UnhealthyLeaderPolicy(solo.raft).transfer_if_unhealthy(0, FULL)
+
+
 def test_a_leader_that_cannot_make_a_snapshot_transfers_leadership():
     """A seed of the simulator: the followers that needed the snapshot were what a majority lacked."""
     solo = leading()
@@ -167,6 +194,7 @@ class LeaderWithPeers:
         self.now_ms = 0
         self.answering = {2, 3}
         self.acknowledging = {2, 3}
+        self.unhealthy: set[int] = set()
 
     def pass_time(
         self, milliseconds: int, priorities: dict[int, int], *, is_healthy: bool = True
@@ -179,7 +207,7 @@ class LeaderWithPeers:
             for _ in range(LOOK_MS // 25 // HEARTBEAT):
                 self.solo.tick(HEARTBEAT)
                 for peer in sorted(self.answering):
-                    self.solo.step(self.solo.heartbeat_response(peer, 0))
+                    report(self.solo, peer, unhealthy=peer in self.unhealthy)
                 for peer in sorted(self.acknowledging & self.answering):
                     self.solo.step(self.solo.accept(peer, self.solo.raft.log.last_index))
             target = self.policy.transfer_to_preferred(self.now_ms, priorities, is_healthy=is_healthy)
@@ -248,6 +276,12 @@ def test_a_voter_that_lacks_only_entries_in_flight_is_a_target():
 def test_a_voter_that_does_not_answer_is_no_target():
     leader = LeaderWithPeers()
     leader.answering = {3}
+    assert leader.pass_time(30_000, SECOND) == []
+
+
+def test_a_voter_with_a_full_disk_is_no_target_although_it_keeps_up():
+    leader = LeaderWithPeers()
+    leader.unhealthy = {2}
     assert leader.pass_time(30_000, SECOND) == []
 
 
