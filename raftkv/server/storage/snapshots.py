@@ -75,7 +75,7 @@ class IncomingSnapshot:
         self._directory = directory
         self._thread = thread
         self._receiver: SnapshotReceiver | None = None
-        self.lacks_room = False  # for the last chunk
+        self.refused_index: Index = 0  # of the snapshot whose last chunk found no room; 0: it was stored
         for part in directory.glob(PART_PATTERN):
             if part.suffix != TEMPORARY_SUFFIX and _index_of(part) <= applied_index:
                 self._remove(part)
@@ -86,12 +86,14 @@ class IncomingSnapshot:
             if self._receiver is None or self._receiver.meta.snapshot_id != meta.snapshot_id:
                 self._begin(meta)
             assert self._receiver is not None, "there is a receiver"
+            is_expected = offset == self._receiver.next_offset
             next_offset = self._receiver.write(offset, data)
-            self.lacks_room = False
+            if is_expected:  # the chunks behind one that found no room are ignored, and prove nothing
+                self.refused_index = 0
             return next_offset
         except NoSpace as error:
             # Drop the chunk: the leader sends it again, and there may be space by then.
-            self.lacks_room = True
+            self.refused_index = meta.index
             if offset == 0:
                 log.error("no room for the snapshot from the leader: %s", error.message)
             return 0 if self._receiver is None else self._receiver.next_offset

@@ -163,8 +163,8 @@ class StoreDriver:
 
     @property
     def lacks_room_for_snapshot(self) -> bool:
-        """Whether the last chunk from the leader found no space."""
-        return self._incoming.lacks_room
+        """Whether the last chunk from the leader found no space, and the log has not made that snapshot needless."""
+        return self._incoming.refused_index > self.store.applied_index
 
     @property
     def is_replacing(self) -> bool:

@@ -1,6 +1,8 @@
 """Transfer of snapshots: reads that do not block the event loop, and partial files that survive a restart."""
 
 import asyncio
+import errno
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -135,6 +137,22 @@ def test_there_is_only_one_partial_snapshot(tmp_path: Path) -> None:
     incoming.drop_outdated(12)
     assert not part.exists()
     assert incoming.receive(meta_at(13, snapshot_id=7), 0, b"") == 0
+
+
+def test_room_is_lacking_until_the_refused_chunk_is_stored(tmp_path: Path, monkeypatch) -> None:
+    def refuse(*_: object) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    incoming = IncomingSnapshot(tmp_path, 3, thread=AtOnce())
+    incoming.receive(meta_at(9), 0, DATA[:50])
+    with monkeypatch.context() as full:
+        full.setattr(os, "pwrite", refuse)
+        for offset in (50, 100, 0):
+            assert incoming.receive(meta_at(9), offset, DATA[offset : offset + 50]) == 50
+            assert incoming.refused_index == 9
+    incoming.receive(meta_at(9), 50, DATA[50:100])
+    assert incoming.refused_index == 0
+    incoming.close()
 
 
 def test_files_are_deleted_in_the_thread_and_not_resumed_meanwhile(tmp_path: Path) -> None:
