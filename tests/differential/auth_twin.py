@@ -32,6 +32,7 @@ class _Service:
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
+        self.read_block = None
 
     @property
     def access(self) -> Any:

@@ -158,7 +158,7 @@ def test_more_clients_than_memory(make_cluster, make_group):
             for _ in range(50):
                 client = clients.enter_context(socket.create_connection((host, int(port))))
                 client.sendall(GREETING + START_OF_A_REQUEST)
-        leader.daemon.wait_logged("writes are refused, reads go on: this member is short of memory")
+        leader.daemon.wait_logged("writes are refused: this member is short of memory")
         wait_until(lambda: cluster.current_leader() not in (None, leader), "another leader", seen=cluster.statuses)
         clients.close()
         wait_until(lambda: connection.status()["errors"] == [], "the shortage to end", seen=connection.status)

@@ -291,6 +291,10 @@ class Process:
             error = NoSpace("the disk has no room for the next segment of the log")
         self.service.write_block = error
         is_stalled = self.journal.oldest_save_us > FSYNC_STALL_US_MAX
+        self.service.on_disk_checked(
+            "full" if error is not None else "stalled" if is_stalled else "",
+            takes_entries=self._waiting_for_space is None and not is_stalled,
+        )
         reason = self._unhealthy_leader.reason(self.now_ms(), is_full=error is not None, is_stalled=is_stalled)
         try:
             if self._unhealthy_leader.transfer_if_unhealthy(self.now_ms(), reason):

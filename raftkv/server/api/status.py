@@ -374,6 +374,8 @@ class MemberStatusView:
             return False, no_store.value
         if raft.lacks_before:
             return False, LACKS_ENTRIES
+        if self._service.read_block is not None:
+            return False, self._service.read_block.message
         lag = raft.commit_index - self._storage.store.applied_index
         if lag > READY_LAG_ENTRIES_MAX:
             return False, f"{lag} entries behind"

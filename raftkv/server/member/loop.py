@@ -366,18 +366,38 @@ class ReplicaLoop:
                 f"there is no room for the next log file ({self._journal.refusal or 'disk full'}): "
                 "free space on its disk"
             )
+        if full is None and self._storage.lacks_room_for_snapshot:
+            full = NoSpace("there is no room for the snapshot from the leader: free space on its disk")
         error = full or self._memory.shortage
         before, self._service.write_block = self._service.write_block, error
         if error is None and before is not None:
             log.warning("accepting writes again")
         elif error is not None and before is None:
-            log.error("writes are refused, reads go on: %s", error.message)
+            log.error("writes are refused: %s", error.message)
+        oldest_save_seconds = self._journal.oldest_save_seconds()
+        self._check_catching_up(
+            is_full=full is not None, is_stalled=oldest_save_seconds > self._fsync_stall_seconds_max
+        )
         self.leadership.check_resources(
-            self._journal.oldest_save_seconds(),
+            oldest_save_seconds,
             self._fsync_stall_seconds_max,
             is_full=full is not None,
             is_short_of_memory=self._memory.shortage is not None,
         )
+
+    def _check_catching_up(self, *, is_full: bool, is_stalled: bool) -> None:
+        """A full disk alone stops no read: the log's last file has room for a while."""
+        service, storage = self._service, self._storage
+        waits_for_snapshot = storage.lacks_room_for_snapshot or (storage.is_replacing and storage.full is not None)
+        before = service.read_block
+        service.on_disk_checked(
+            "full" if is_full else "stalled" if is_stalled else "",
+            takes_entries=self._waiting_for_space is None and not is_stalled and not waits_for_snapshot,
+        )
+        if service.read_block is not None and before is None:
+            log.error("reads and watches are refused: %s", service.read_block.message)
+        elif service.read_block is None and before is not None:
+            log.warning("accepting reads again")
 
     def _check_quota(self) -> None:
         """The quota alarm concerns the whole cluster, so every member logs it."""

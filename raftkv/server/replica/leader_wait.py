@@ -27,7 +27,8 @@ def is_retriable(error: RaftKVError, *, is_idempotent: bool = False) -> bool:
     """Whether a request that failed with `error` may be submitted again. `is_idempotent`: it may be executed twice."""
     if error.may_have_happened:
         return is_idempotent and error.code in _MAYBE_DONE
-    return error.code in _NOT_DONE
+    # A leader does not help a member that cannot catch up: its client has to ask another one.
+    return error.code in _NOT_DONE and error.details.get("lacks") != "entries"
 
 
 class LeaderWait:

@@ -136,6 +136,11 @@ class PendingReads:
         """The term as leader in which they arrived is over. Reads go on: a follower answers them, too."""
         self._refuse([group for stage in self._stages() for group in _take(stage, _is_about_leases)], error)
 
+    def refuse_reads(self, error: RaftKVError) -> None:
+        """This member cannot catch up. Requests about leases go on: a leader renews them without applying."""
+        reads = [group for stage in self._stages() for group in _take(stage, lambda one: not _is_about_leases(one))]
+        self._refuse(reads, error)
+
     def expire(self, now_ms: Milliseconds) -> None:
         """Refuse the groups whose deadline has passed, in all stages. The round continues for the others."""
         late = [group for stage in self._stages() for group in _take(stage, lambda one: one.deadline_ms <= now_ms)]

@@ -65,6 +65,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.settings import LimitsInForce
+from raftkv.wire.users import ISSUE_TOKEN
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
 
@@ -201,6 +202,7 @@ PAUSE_MS_MIN = 500
 OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
 READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
 BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves the backup to another one
+SEGMENT_BYTES_PER_LOGIN = 4_096  # a login takes about 200 bytes of the log
 _operation_of: Final = itemgetter(0)
 
 
@@ -264,6 +266,8 @@ class Service:
         self._next_sweep_ms: Milliseconds = 0
         self.is_closing = False
         self.write_block: RaftKVError | None = None  # set by the owner while the disk is full: the error for new writes
+        self.read_block: Unreachable | None = None  # the error for linearizable reads while this member cannot catch up
+        self._logins_while_full = 0
         self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
         self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
         self.answer_report: Callable[[Command], Answer] = lambda command: failure(Unsupported())
@@ -334,6 +338,8 @@ class Service:
             refusal = self._redirects.shutting_down()
         elif self.may_lack_store and self.no_store is not None:
             refusal = self.refusal_without_store()
+        elif self.read_block is not None:
+            refusal = self.read_block
         elif raft.leader == NO_NODE:
             refusal = self.not_leader_error()
         refusal = refusal or self._overload_of_reads(group)
@@ -439,6 +445,23 @@ class Service:
     def report_write_latency(self, listener: Callable[[float], None]) -> None:
         """Have `listener` called for each entry of writes with the seconds from arrival to answer of its oldest one."""
         self._proposed_writes.on_latency = listener
+
+    def on_disk_checked(self, problem: str, *, takes_entries: bool) -> None:
+        """Find out whether this member can catch up, and send its readers to other members if it cannot.
+
+        `problem`: "full", "stalled", or empty. `takes_entries`: what the leader sends can still be stored.
+        """
+        raft, store = self._raft, self._state_machine.store
+        # A leader has all entries in memory. But no member applies them while its store waits for a commit.
+        cannot_apply = not store.has_room and store.applied_index < raft.commit_index
+        cannot_receive = not takes_entries and not raft.is_leader
+        if not (problem and (cannot_apply or cannot_receive)):
+            self.read_block = None
+        elif self.read_block is None:
+            text = f"this member cannot catch up, because its disk is {problem}: use another member"
+            self.read_block = Unreachable(text, details={"lacks": "entries"})
+            self._pending_reads.refuse_reads(self.read_block)
+            self.watch_service.end_all(self.read_block)
 
     def step(self, now_ms: Milliseconds) -> None:
         """Carry out the scheduled steps, in the order that RunQueue explains."""
@@ -705,6 +728,13 @@ class Service:
     def _refusal_of_system_write(self, command: Command) -> RaftKVError | None:
         if command[0] == SET_ALARM and command[3] and not self.space.accepts_alarm(command[2]):
             return NoSpace("no alarm is raised, because a majority of the members is within its quota")
+        if self.write_block is None:
+            self._logins_while_full = 0
+        elif command[0] == ISSUE_TOKEN and isinstance(self.write_block, NoSpace) and self._state_machine.store.has_room:
+            # Clients of etcd cannot read without a token. Most of the log's last file stays free for elections.
+            self._logins_while_full += 1
+            if self._logins_while_full <= self._limits.wal_segment_bytes // SEGMENT_BYTES_PER_LOGIN:
+                return None
         return self.write_block
 
     def _submit_first(self, group: Group) -> None:

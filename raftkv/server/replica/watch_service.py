@@ -4,8 +4,8 @@ A watch or a wait starts behind a read barrier: a linearizable read shows that t
 was acknowledged before. The store delivers the events (store/watch/delivery.py).
 
 A member that cannot confirm reads ends all its watches and waits with an error, so that clients continue on another
-member. To notice this it repeats the barrier while there are watches, because a member that applies nothing, as with a
-full disk, would otherwise just stay silent.
+member. To notice this it repeats the barrier while there are watches, because a member that falls behind would
+otherwise just stay silent.
 """
 
 from collections import deque

@@ -2,8 +2,8 @@
 
 Passwords are verified in a thread (password_verifier.py), with a limited number waiting. A refusal takes at least
 `login_refusal_ms`, and as long for an unknown user as for a wrong password, so that response times do not reveal user
-names. Before it verifies a password, the member catches up with all acknowledged writes. If it has no quorum, it uses
-the users it knows: such a login can only read data that is as old, and its writes are checked by the leader.
+names. Before it verifies a password, the member catches up with all acknowledged writes. If it cannot do so soon, it
+uses the users it knows: such a login can only read data that is as old, and its writes are checked by the leader.
 """
 
 import asyncio
@@ -39,6 +39,8 @@ log = logging.getLogger("raftkv.authn")
 DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
 STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
+# Well below a client's timeout, so that a member that lags can still tell `raftkv doctor` why.
+LOGIN_CATCH_UP_MS_MAX: Final[Milliseconds] = 1_000
 REFRESH_SECONDS: Final = 1.0
 TOKEN_POLL_SECONDS: Final = 0.01
 TOKEN_WAIT_SECONDS_MAX: Final = 2.0
@@ -161,11 +163,13 @@ class Authenticator:
 
     async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
+        if self._service.read_block is not None:  # it would never apply the token
+            raise self._service.read_block.with_traceback(None)
         caller = await self.log_in(name, password, address)
         token = draw_token()
         command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
-        await self._catch_up()
+        await self._catch_up(STEP_TIMEOUT_MS)
         return f"{token}.{self._holder.store.applied_index}"
 
     async def hash_password(self, password: str) -> str:
@@ -176,7 +180,7 @@ class Authenticator:
     async def _compare(self, name: str, password: str, address: str) -> Caller:
         behind: RaftKVError | None = None
         try:
-            await self._catch_up()
+            await self._catch_up(LOGIN_CATCH_UP_MS_MAX)
         except RaftKVError as error:
             behind = error
         auth = self._holder.store.auth
@@ -228,8 +232,9 @@ class Authenticator:
             caller = self.caller(token)
         except InvalidAuthToken as error:
             deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
-            is_ahead = index_of(token or "") > self._holder.store.applied_index
-            if is_ahead and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
+            # A member that cannot catch up does not wait. Its client logs in again, and comes to another member.
+            is_coming = index_of(token or "") > self._holder.store.applied_index and self._service.read_block is None
+            if is_coming and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
                 self._waiting_lookups += 1
                 self._loop.call_later(TOKEN_POLL_SECONDS, self._look_up_again, token, found, deadline)
                 return
@@ -262,9 +267,9 @@ class Authenticator:
                 "configure mutual TLS, or set allow_insecure_peers if only members can reach the peer ports"
             )
 
-    async def _catch_up(self) -> None:
+    async def _catch_up(self, timeout_ms: Milliseconds) -> None:
         """Apply everything that was acknowledged so far. Raises RaftKVError."""
-        await ask(self._service.submit_reads, BARRIER, self._service.deadline(STEP_TIMEOUT_MS))
+        await ask(self._service.submit_reads, BARRIER, self._service.deadline(timeout_ms))
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)

@@ -15,6 +15,7 @@ from raftkv.server.protocols.etcd.handlers import RpcCall, RpcHandler
 from raftkv.server.protocols.etcd.keepalive import KeepAliveBatcher
 from raftkv.server.protocols.etcd.rpc_stats import CallCounts
 from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
+from raftkv.server.replica.leader_wait import is_retriable
 from raftkv.server.replica.no_store import NoStore
 from raftkv.server.support.logs import LogLimiter
 from raftkv.wire.etcd.rpc_pb2 import ResponseHeader
@@ -124,9 +125,9 @@ def stream_status(error: RaftKVError, metadata: Mapping[str, str]) -> Status:
     """The status with which an error ends or refuses a stream.
 
     Go's and Java's clients never reopen a watch that has ended with `no leader`. So only a call that requires a leader
-    gets that text, and all others get one after which these clients try again.
+    gets that text, if a leader would help. All others get one after which these clients try again.
     """
     status = status_of(error)
-    if status == status_of(NotLeader()) and not requires_leader(metadata):
+    if status == status_of(NotLeader()) and not (requires_leader(metadata) and is_retriable(error)):
         return status_of(DeadlineExceeded())
     return status

@@ -12,6 +12,7 @@ from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,
     AuthOldRevision,
+    DeadlineExceeded,
     InsecurePeers,
     InvalidAuthToken,
     InvalidRequest,
@@ -20,6 +21,7 @@ from raftkv.errors import (
     PermissionDenied,
     RaftKVError,
     ShuttingDown,
+    Unreachable,
     UserEmpty,
 )
 from raftkv.server.member.auth import authenticator, password_verifier
@@ -53,6 +55,7 @@ class Service:
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
         self.refusal: RaftKVError | None = None
+        self.read_block: RaftKVError | None = None
         self.proposed: list[Any] = []
 
     @property
@@ -204,6 +207,28 @@ async def test_a_member_without_a_quorum_uses_the_users_it_knows(server: Logins)
     assert server.authenticator.logins_refused == 0, "the password may be right on another member"
     with pytest.raises(NoQuorum):
         await server.authenticator.authenticate("ann", "secret")
+
+
+async def test_a_member_that_lags_answers_a_login_long_before_its_client_gives_up(server: Logins, monkeypatch) -> None:
+    waited_ms = []
+
+    def let_expire(group: Any) -> None:
+        waited_ms.append(group.deadline_ms)
+        group.refuse(DeadlineExceeded(may_have_happened=False))
+
+    monkeypatch.setattr(server.service, "submit_reads", let_expire)
+    assert (await server.authenticator.log_in("ann", "secret")).user == "ann"
+    assert sum(waited_ms) <= 1_000
+
+
+async def test_a_member_that_cannot_catch_up_neither_issues_tokens_nor_waits_for_one(server: Logins) -> None:
+    server.service.read_block = Unreachable()
+    with pytest.raises(Unreachable):
+        await server.authenticator.authenticate("ann", "secret")
+    assert server.service.proposed == []
+    found: list[Caller | RaftKVError] = []
+    server.authenticator.look_up(f"{draw_token()}.{server.store.applied_index + 1}", found.append)
+    assert [type(result) for result in found] == [InvalidAuthToken]
 
 
 async def test_a_login_fails_if_the_password_changes_meanwhile(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
