@@ -72,7 +72,6 @@ def test_a_follower_that_cannot_catch_up_refuses_and_says_why(make_cluster, lack
     with start_with_users(cluster) as kv:
         leader = cluster.leader()
         follower = cluster.others(leader)[0]
-        token = log_in(follower)["token"]
         if lacks == "log":
             disks[follower.name].fill()
         else:
@@ -86,9 +85,10 @@ def test_a_follower_that_cannot_catch_up_refuses_and_says_why(make_cluster, lack
             follower.start()
         follower.daemon.wait_logged("cannot catch up, because its disk is full")
 
-        if lacks == "log":  # a restart ends the token
-            assert read_kept(follower, token)["message"] == "etcdserver: no leader"
-        assert log_in(follower)["code"] == UNAVAILABLE
+        token = log_in(follower)["token"]
+        refusal = read_kept(follower, token)
+        assert (refusal["code"], refusal["message"]) == (UNAVAILABLE, "etcdserver: no leader"), "not a timeout"
+        assert read_kept(leader, token)["count"] == "1"
         assert "cannot catch up" in follower.http_get("/readyz/ready")[1]
         assert "\nraftkv_ready 0" in follower.http_get("/metrics")[1]
         assert follower.http_get("/livez")[0] == 200

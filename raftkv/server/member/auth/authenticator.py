@@ -23,7 +23,7 @@ from raftkv.errors import (
 )
 from raftkv.server.member.answer_waiter import ask
 from raftkv.server.member.auth.password_verifier import PasswordVerifier
-from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, index_of
+from raftkv.server.member.auth.tokens import UNKNOWN_INDEX, Tokens, digest_of, draw_token, index_of
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.watch_service import BARRIER
 from raftkv.server.store.store import Store
@@ -163,12 +163,15 @@ class Authenticator:
 
     async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
-        if self._service.read_block is not None:  # it would never apply the token
-            raise self._service.read_block.with_traceback(None)
         caller = await self.log_in(name, password, address)
         token = draw_token()
         command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
+        if self._service.read_block is not None:
+            # This member cannot apply the token, and etcd's clients do not repeat a login at another member.
+            # The leader has checked that the password is still current.
+            self.tokens.keep(digest_of(token), caller)
+            return f"{token}.{UNKNOWN_INDEX}"
         await self._catch_up(STEP_TIMEOUT_MS)
         return f"{token}.{self._holder.store.applied_index}"
 

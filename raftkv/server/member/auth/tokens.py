@@ -18,6 +18,7 @@ from raftkv.wire.users import TOKEN_DIGEST_BYTES
 
 LETTERS: Final = 22  # etcd has 16; 22 letters of 52 are 125 bits
 TOKEN_CHARACTERS_MAX: Final = 128
+UNKNOWN_INDEX: Final = 10**18  # is never applied, so a member that does not know the token yet waits for it
 
 
 def draw_token() -> str:
@@ -65,7 +66,7 @@ class Tokens:
         if not auth.is_current(caller.user, caller.auth_revision):
             del self._tokens[digest]
             raise InvalidAuthToken()
-        self._keep(digest, caller)
+        self.keep(digest, caller)
         return caller
 
     def refresh(self) -> None:
@@ -80,9 +81,10 @@ class Tokens:
         if auth.issued:
             for issued in auth.take_issued():
                 if issued.digest not in self._tokens:
-                    self._keep(issued.digest, Caller(issued.user, issued.auth_revision))
+                    self.keep(issued.digest, Caller(issued.user, issued.auth_revision))
 
-    def _keep(self, digest: bytes, caller: Caller) -> None:
+    def keep(self, digest: bytes, caller: Caller) -> None:
+        """Accept the token for a full TTL from now on."""
         self._tokens[digest] = (caller, self._time() + self._ttl_seconds)
         self._tokens.move_to_end(digest)
         if len(self._tokens) > self._tokens_max:

@@ -221,11 +221,13 @@ async def test_a_member_that_lags_answers_a_login_long_before_its_client_gives_u
     assert sum(waited_ms) <= 1_000
 
 
-async def test_a_member_that_cannot_catch_up_neither_issues_tokens_nor_waits_for_one(server: Logins) -> None:
+async def test_a_member_that_cannot_catch_up_issues_tokens_and_waits_for_none(server: Logins) -> None:
     server.service.read_block = Unreachable()
-    with pytest.raises(Unreachable):
-        await server.authenticator.authenticate("ann", "secret")
-    assert server.service.proposed == []
+    server.service.submit_reads = lambda group: group.refuse(Unreachable())
+    token = await server.authenticator.authenticate("ann", "secret")
+    assert [issued.digest for issued in server.store.auth.take_issued()] == [digest_of(token)], "the others get it"
+    assert index_of(token) > server.store.applied_index, "and wait for it"
+    assert server.authenticator.caller(token).user == "ann"
     found: list[Caller | RaftKVError] = []
     server.authenticator.look_up(f"{draw_token()}.{server.store.applied_index + 1}", found.append)
     assert [type(result) for result in found] == [InvalidAuthToken]
