@@ -395,7 +395,7 @@ class ReplicaLoop:
             takes_entries=self._waiting_for_space is None and not is_stalled and not waits_for_snapshot,
         )
         if service.read_block is not None and before is None:
-            log.error("reads and watches are refused: %s", service.read_block.message)
+            log.warning("reads and watches are refused: %s", service.read_block.message)
         elif service.read_block is None and before is not None:
             log.warning("accepting reads again")
 
