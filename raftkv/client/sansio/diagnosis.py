@@ -423,7 +423,8 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
             repair = (
                 FREE_SPACE
                 if over_quota
-                else "free space on its disk, or raise the disk quota of its user; writes go on by themselves"
+                else "free space on its disk, or raise the disk quota of its user; writes go on by themselves. "
+                'If raftkv\'s own data has filled all disks, see "Full disks" in docs/troubleshooting.md'
             )
         else:
             repair = repairs.get(code, "see the log of that member, and docs/errors.md")
