@@ -8,6 +8,7 @@ object is created after its TLS handshake.
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import ssl
@@ -52,12 +53,14 @@ class Loaded(NamedTuple):
     # The earliest expiry in the certificate file and in the CA file, in seconds since 1970. A file that cannot be
     # parsed is left out.
     ends: dict[str, float]
+    own_end: float  # of the first certificate in the certificate file; infinite if it cannot be parsed
 
 
 class TlsContexts:
     """The TLS contexts of one port: for its incoming connections, and for outgoing ones with the same certificate.
 
-    `refusal` returns why the other side would refuse these certificates, or None.
+    `refusal` returns why the other side would refuse these certificates, or None. By default, only their
+    end is checked.
     Raises ConfigError for files that cannot be used.
     """
 
@@ -66,13 +69,13 @@ class TlsContexts:
         files: TlsFiles,
         protocols: Sequence[str] = (),
         *,
-        refusal: Callable[[Loaded], str | None] = lambda loaded: None,
+        refusal: Callable[[Loaded], str | None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.files = files
         self._protocols = list(protocols)
-        self._refusal = refusal
+        self._refusal = refusal or self._refusal_if_expired
         self._clock, self._wall_clock = clock, wall_clock
         self._stamp = self._stamp_now()
         self._failed_stamp: list[tuple[int, int, int] | None] = []
@@ -142,6 +145,11 @@ class TlsContexts:
         self._warn_of_refusal()
         self._check_expiry()
 
+    def _refusal_if_expired(self, loaded: Loaded) -> str | None:
+        """Only the member's own certificate counts: a client may not need the other certificates of the file."""
+        path = self.files.cert_file
+        return f"clients would refuse {path}: it has expired" if loaded.own_end < self._wall_clock() else None
+
     def _warn_of_refusal(self) -> None:
         if (reason := self._refusal(self._loaded)) is not None:
             logger.warning("%s", reason)
@@ -178,7 +186,8 @@ class TlsContexts:
         if self._protocols:
             server.set_alpn_protocols(self._protocols)
         ends = {path: not_after(_read(path)) for path in (files.cert_file, files.ca_file) if path is not None}
-        return Loaded(server, client, {path: end for path, end in ends.items() if end is not None})
+        own_end = not_after("".join(_read(files.cert_file).partition("-----END CERTIFICATE-----")[:2])) or math.inf
+        return Loaded(server, client, {path: end for path, end in ends.items() if end is not None}, own_end)
 
 
 def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:

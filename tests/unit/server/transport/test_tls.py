@@ -566,3 +566,19 @@ def test_addresses_in_certificates() -> None:
     assert not matches_host("10.0.0.1", ["10.0.0.2"])
     assert matches_host("2001:db8::1", ["n1", "2001:DB8:0:0:0:0:0:1"]), "as OpenSSL writes it"
     assert not matches_host("::1", ["0:0:0:0:0:0:0:2"])
+
+
+def test_the_client_port_keeps_its_certificate_if_the_new_one_has_expired(authority, caplog):
+    now = [0.0]
+    files = authority.files("127.0.0.1", asks=False)
+    contexts = TlsContexts(files, clock=lambda: now[0])
+    before = contexts.server()
+    expired = authority.ca.issue_cert("127.0.0.1", not_after=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC))
+    expired.cert_chain_pems[0].write_to_path(files.cert_file)
+    expired.private_key_pem.write_to_path(files.key_file)
+    now[0] += 2
+    assert contexts.server() is before and "it has expired" in contexts.reload_error
+    assert "were reloaded" not in caplog.text
+    authority.files("127.0.0.1", asks=False)
+    now[0] += 2
+    assert contexts.server() is not before and not contexts.reload_error
