@@ -117,7 +117,8 @@ def save_making_room(call: Call, path: str, deleted: list[Path]) -> Mapping[str,
             if len(deleted) == count:
                 raise Failed(
                     f"no backup was saved in {folder}: {error.strerror}, and --keep allows no further deletion. "
-                    "Enlarge the volume, or shorten --keep"
+                    "Enlarge the volume, shorten --keep, or delete the files there that `raftkv snapshot status` "
+                    "refuses"
                 ) from None
             write_message(call.verb, f"{folder} is full: deleted {len(deleted) - count} expired backups to make room")
 
