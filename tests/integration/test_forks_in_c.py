@@ -14,6 +14,8 @@ from raftkv_jepsen.nemesis.copies import check_answers
 
 pytestmark = pytest.mark.integration
 
+# `Process` kills only the master, and uWSGI needs `--no-orphans` to end its workers then.
+UWSGI = (sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--no-orphans")
 REQUESTS = 60
 APPLICATION = """
 import os
@@ -41,7 +43,7 @@ def test_workers_lose_no_write_and_share_no_lock(kv, start, tmp_path, threads):
     with closing(PortReservations()) as ports:
         port = ports.take()
         options = f"--http-socket 127.0.0.1:{port} --module web --master --processes 3 --threads {threads}".split()
-        server = start(sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", *options, "--enable-threads")
+        server = start(*UWSGI, *options, "--enable-threads")
         wait_until(lambda: "spawned uWSGI worker 3" in server.log_text(), "the workers", seen=server.log_text)
 
         def request(number):
@@ -51,6 +53,7 @@ def test_workers_lose_no_write_and_share_no_lock(kv, start, tmp_path, threads):
 
         with ThreadPoolExecutor(8) as clients:
             workers, counts, read = zip(*clients.map(request, range(REQUESTS)), strict=True)
+    assert "can hang" not in server.log_text(), "the master has started no thread"
     assert len(set(workers)) > 1 and kv.get("uwsgi/starts") == b"1", "the workers are copies of one process"
     assert sorted(counts) == list(range(1, REQUESTS + 1))
     assert list(read) == list(range(REQUESTS)) and kv.count("uwsgi/orders/") == REQUESTS
@@ -64,3 +67,22 @@ def test_children_of_ctypes_and_restored_snapshots_lose_no_write(kv, start, tmp_
     answers = program.log_text().split()
     check_answers(answers)
     assert len(answers) - answers.count(copies.UNKNOWN) <= int(kv.get("copied")) <= len(answers)
+
+
+@pytest.mark.parametrize(
+    ("option", "warns"),
+    [
+        ("--enable-threads", True),
+        ("--py-call-uwsgi-fork-hooks", False),
+        pytest.param("--lazy-apps", False, marks=pytest.mark.long),
+    ],
+)
+def test_a_thread_in_the_master_is_warned_of_unless_uwsgi_forks_safely(start, tmp_path, option, warns):
+    pytest.importorskip("pyuwsgi", reason="pyuwsgi is not installed: make setup")
+    (tmp_path / "web.py").write_text(
+        "import raftkv\nsettings = raftkv.Client(timeout=30).follow('uwsgi-settings/')\n"
+        "print('has read', len(settings))\napplication = print\n"
+    )
+    server = start(*UWSGI, "--socket", "web.sock", "--module", "web", "--master", option)
+    server.wait_logged("has read 0")
+    assert server.log_text().count("--py-call-uwsgi-fork-hooks or --lazy-apps") == warns

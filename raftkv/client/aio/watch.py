@@ -98,9 +98,8 @@ class AsyncWatch:
         await self.close()
 
     def __del__(self) -> None:
-        fork.notice()
         feed = getattr(self, "_feed", None)  # __init__ may have failed
-        if feed is None or feed.began is None or feed.closed or self._owner.home is PARENT_LOOP:
+        if feed is None or feed.began is None or feed.closed or self._owner.home is PARENT_LOOP or fork.notice():
             return
         loop: Any = self._owner.home
         with suppress(RuntimeError):  # the event loop is closed

@@ -8,10 +8,11 @@ A restored memory snapshot keeps its process id and its threads. sansio/session.
 """
 
 import os
+import sys
 from _thread import RLock
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
 from os import getpid
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftkv.errors import NotHeld
 
@@ -32,6 +33,7 @@ process_id = getpid()
 noticed = 0
 """How many forks lie between the first process and the one with `process_id`."""
 
+_has_warned = False
 _registered: WeakSet[Inherited] = WeakSet()
 _locks: dict[int, RLock] = {}  # by process id, because a thread of the parent may have held the parent's lock
 
@@ -62,6 +64,24 @@ def register(inherited: Inherited) -> None:
     """Have its `on_forked` called in each child of this process."""
     notice()  # first, or an object that was made in a new child would count as the parent's
     _registered.add(inherited)
+
+
+def warn_of_thread() -> None:
+    """Call this before starting a thread that keeps running. Warns once if uWSGI will fork beside it without the GIL.
+
+    A worker that is forked while the thread runs waits for the GIL for ever, before any Python code could notice it.
+    """
+    global _has_warned
+    uwsgi: Any = sys.modules.get("uwsgi")
+    is_in_master = hasattr(uwsgi, "masterpid") and uwsgi.masterpid() == getpid()
+    if is_in_master and not _has_warned and "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
+        _has_warned = True
+        import logging
+
+        logging.getLogger("raftkv.client").warning(
+            "raftkv starts a thread in the master of uWSGI, for `follow`, a lease or background work. Workers that are "
+            "forked beside it can hang for good: start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
+        )
 
 
 def inherited_error(what: str) -> NotHeld:

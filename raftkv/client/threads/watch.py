@@ -8,7 +8,6 @@ etcd's streams. Both fill `_batches`. This module imports little, because every 
 
 from abc import ABC, abstractmethod
 from collections import deque
-from contextlib import suppress
 from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterator, Self
 
@@ -95,11 +94,13 @@ class Watch(ABC):
 
     def __del__(self) -> None:
         # An exception from a signal handler can end `__init__` anywhere. Attributes are then missing, but nothing is
-        # open.
-        with suppress(AttributeError):
+        # open. When uWSGI ends a worker, the names of this module are None already.
+        try:
             if self._closed is None:
                 fork.notice()
                 self._release()
+        except (AttributeError, TypeError):
+            pass
 
     def started(self) -> None:
         """Start the watch, and wait until a member serves it. All later changes will be received.

@@ -51,7 +51,10 @@ class SharedLease:
         self.tokens: set[tuple[str, Revision]] = set()
 
     def __del__(self) -> None:
-        lease = getattr(self, "_current", {}).get(os.getpid())  # `__init__` may have been interrupted
+        try:
+            lease = self._current.get(os.getpid())
+        except (AttributeError, TypeError):  # `__init__` was interrupted, or uWSGI has ended the interpreter's modules
+            return
         if lease is not None and lease.is_own and not self.tokens:
             lease.kept._drop()
 
