@@ -62,6 +62,12 @@ def run(call: Call) -> None:
         write_message(call.verb, f"{survivor.store_loss}: the store is built from the log, which has all entries")
     keep = {"keep_users": keep_users, "keep_log": keep_log, "keep_store": not survivor.store_loss}
     report(call, recovery.recover(path, DEFAULT_LIMITS, **keep))
+    if call.flag("--yes") and (silent := not_compared(survivor, running)):
+        write_message(
+            call.verb,
+            f"the logs of {silent} were not compared with this one, which ended at index {survivor.last_index} of term "
+            f"{survivor.last_term}. Before you empty a disk of theirs, run `raftkv doctor --data-dir DIR` on it",
+        )
 
 
 def given_tls(call: Call) -> Tls | None:
@@ -137,6 +143,11 @@ def newer_log(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str
     )
 
 
+def not_compared(survivor: "Survivor", running: Sequence[Mapping[str, Any]]) -> str:
+    """The names of the other members that do not answer."""
+    return ", ".join(sorted({name for name, _ in survivor.members} - {row["name"] for row in running}))
+
+
 def has_quorum(client: "Client") -> bool:
     """Returns whether a quorum confirms a read.
 
@@ -169,10 +180,9 @@ def confirm(
             f"The log is left out: acknowledged writes after index {survivor.last_index}, where the store ends, "
             "are lost"
         )
-    silent = sorted({name for name, _ in survivor.members} - {row["name"] for row in running})
-    if silent:
+    if silent := not_compared(survivor, running):
         log += (
-            f".\n- The logs of {', '.join(silent)} were not compared, because they do not answer. If a disk of theirs "
+            f".\n- The logs of {silent} were not compared, because they do not answer. If a disk of theirs "
             "is left, first run `raftkv doctor --data-dir DIR` on it: the higher term is newer, then the higher index"
         )
     sys.stderr.write(
