@@ -90,6 +90,8 @@ class KeptLease:
         """The list of idle leases that this lease joins when it is released. None means that it is revoked instead."""
         self._reused: Renewal | None = None
         """The idle lease that this object will reuse when it is entered."""
+        self._on_lost: set[Callable[[], None]] = set()
+        """Called when the lease is lost, in any thread. They must not block."""
         self._uses_reserve = False
         """Whether the lease backs a lock, a claim or another hold, for which the cluster reserves some of its leases.
         """
@@ -306,6 +308,8 @@ class KeptLease:
         if renewal.lost:
             self.at_risk.set()
             self.lost.set()
+            for notify in list(self._on_lost):
+                notify()
         elif renewal.at_risk:
             self.at_risk.set()
         else:

@@ -129,6 +129,14 @@ class _Health:
         self.unreachable = False
 
 
+class Replacement:
+    """Shared by all views of one client. Any thread may set and clear its flag."""
+
+    def __init__(self) -> None:
+        self.is_suspected = False
+        """An address has answered for another cluster, as after a restore, and the leases were not checked since."""
+
+
 class ClusterView:
     """What one client knows of the cluster. It is changed only under the client's lock, or in its event loop."""
 
@@ -139,6 +147,7 @@ class ClusterView:
         self.members: dict[NodeId, Peer] = {}
         self.was_reached = False
         """Whether a member has ever answered. Until then, the endpoints may be wrong."""
+        self.replacement = Replacement()
         self._versions: dict[NodeId, str] = {}
         self._cluster_id = 0
         self._cluster_name = ""
@@ -165,6 +174,7 @@ class ClusterView:
     def on_handshake(self, address: str, handshake: Handshake) -> None:
         """Record a handshake. Raises ClusterMismatch if the client has talked to a different cluster before."""
         if self._cluster_id and handshake.cluster_id and handshake.cluster_id != self._cluster_id:
+            self.replacement.is_suspected = True
             raise ClusterMismatch(
                 f"{address} belongs to cluster {handshake.cluster_name!r} ({handshake.cluster_id:x}), "
                 f"this client talks to cluster {self._cluster_name!r} ({self._cluster_id:x})"

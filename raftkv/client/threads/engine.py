@@ -179,4 +179,5 @@ def _new_second_dispatcher(known: ClusterView, options: Options, connections_max
 def _copy_of(view: ClusterView) -> ClusterView:
     copy = ClusterView(view.endpoints)
     copy.learn_from(view)
+    copy.replacement = view.replacement
     return copy

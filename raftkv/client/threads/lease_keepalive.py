@@ -5,6 +5,9 @@
 The thread has its own connection, so that renewals do not wait behind other calls. Each request times out before the
 next moment at which one of its leases has to be reported as at risk or lost. With the option `lease_process`, a second
 process renews the leases that the thread has not renewed in time (lease_process.py).
+
+A restored cluster may grant a lock again at once. So the leases are lost when only another cluster answers, and not
+only when their time is over.
 """
 
 import threading
@@ -21,14 +24,15 @@ from raftkv.client.process.clock import MACHINE, lease_clock
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.debug_log import warn
+from raftkv.client.sansio.endpoints import ClusterView, Replacement
 from raftkv.client.sansio.lease_schedule import CLOCK_POLL_S, Renewal, RenewalSchedule
-from raftkv.client.sansio.retry import LEADER_READ, WRITE_WITHOUT_SESSION
+from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.sansio.stalls import Stalls
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
-from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError
+from raftkv.wire.protocol import PING
 
 if TYPE_CHECKING:
-    from raftkv.client.sansio.endpoints import ClusterView
     from raftkv.client.threads.lease_process import LeaseProcess
 
 ANY_FAILURE: Final = (BaseException,)
@@ -115,7 +119,7 @@ class LeaseRenewer:
         owner: Owner,
         options: Options,
         new_dispatcher: Callable[[], Dispatcher],
-        client_view: "ClusterView | None" = None,
+        client_view: ClusterView | None = None,
     ) -> None:
         """`new_dispatcher` must be picklable.
 
@@ -126,6 +130,7 @@ class LeaseRenewer:
         self.new_dispatcher = new_dispatcher
         self._dispatcher = new_dispatcher()
         self._client_view = client_view
+        self._replacement = Replacement() if client_view is None else client_view.replacement
         self._schedule = RenewalSchedule()
         self._stalls = Stalls()
         self._lock = SignalSafeLock()
@@ -260,11 +265,12 @@ class LeaseRenewer:
             lost = self._schedule.update(now)
             due = [] if self._is_paused else self._schedule.start_due(now)
             revokes = not due and bool(self._dropped) and now >= self._revokes_at
+            checks = not due and bool(len(self._schedule)) and self._replacement.is_suspected
             if due:
                 step_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
             else:
                 step_s = self._until_next_check_s(now)
-                if revokes:
+                if revokes or checks:
                     step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s))
                 elif self._dropped:
                     step_s = min(step_s, self._revokes_at - now)
@@ -272,6 +278,8 @@ class LeaseRenewer:
         self._log_cause_of_loss(lost)
         if due:
             self._renew(due, step_s)
+        elif checks:
+            self._lose_if_replaced(step_s)
         elif revokes:
             self._revoke_dropped(step_s)
         else:
@@ -300,6 +308,20 @@ class LeaseRenewer:
             else:
                 self._schedule.on_answer(due, sent_at, now, ttls_ms)
         self._log_cause_of_loss(lost)
+
+    def _lose_if_replaced(self, timeout_s: float) -> None:
+        """Report all leases as lost if no member of their cluster answers, and one of another cluster does."""
+        self._learn_members()
+        try:
+            self._dispatcher.call([PING], STALE_READ, timeout_s)
+        except ClusterMismatch as error:
+            with self._lock:
+                lost = self._schedule.lose_all()
+            if lost:
+                warn("all leases are lost, because another cluster answers, as after a restore: %s", error.message)
+        except RaftKVError:
+            pass  # the next call that meets the other cluster causes another check
+        self._replacement.is_suspected = False  # only now, because this call may have met it, too
 
     def _revoke_dropped(self, timeout_s: float) -> None:
         if self._revoke(self._dropped[0], timeout_s):

@@ -11,7 +11,7 @@ import uvloop
 
 import raftkv
 from raftkv.client.sansio.stalls import Stalls
-from raftkv.errors import NotLeader
+from raftkv.errors import NotLeader, RaftKVError
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.unit.client.conftest import Threaded, eventually
 from tests.unit.client.test_leases import renewals
@@ -204,3 +204,48 @@ def test_only_stalls_that_took_much_of_the_last_ttl_are_the_cause(stalls, cause_
     measured.expected_at = 201
     assert measured.take_cause(200, ended_at=110, ttl_s=10) == pytest.approx(cause_s)
     assert measured.take_cause(200, ended_at=110, ttl_s=10) == 0
+
+
+def restore(cluster, *members):
+    """These members answer for a new cluster."""
+    for member in members:
+        member.greeting_changes["cluster_id"] = 78
+    cluster.call(lambda: [each.transport.abort() for member in members for each in list(member.connections)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_lease_is_lost_long_before_its_end_when_only_a_restored_cluster_answers(cluster, caplog, request, is_idle):
+    if is_idle:
+        request.getfixturevalue("often")  # so a renewal is the first call to meet the new cluster
+    with raftkv.Client(cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
+        restore(cluster, cluster.members[0])
+        for member in cluster.members[1:]:
+            member.stop()
+        if not is_idle:
+            with pytest.raises(RaftKVError):
+                kv.get("k", timeout=0.5)
+        assert lease.lost.wait(DEADLINE_S - 10)
+        block_until(lambda: "another cluster answers" in caplog.text, "the warning")
+
+
+@pytest.mark.slow
+def test_a_lease_stays_while_its_cluster_answers_beside_another_one(cluster):
+    with raftkv.Client(cluster.endpoints) as kv, kv.lease(3 * DEADLINE_S) as lease:
+        restore(cluster, cluster.members[2])
+        replacement = kv._kv_engine.cluster_view.replacement
+        replacement.is_suspected = True
+        block_until(lambda: not replacement.is_suspected, "the check")
+        assert not lease.lost.is_set()
+
+
+@pytest.mark.slow
+def test_who_waits_for_the_loss_of_a_lock_is_woken_after_a_restore(cluster):
+    with raftkv.Client(cluster.endpoints) as kv:
+        lock = kv.lock("x", ttl=3 * DEADLINE_S)
+        lock.acquire()
+        lost = lock.lost
+        cluster.members[1].stop()
+        cluster.members[2].stop()
+        restore(cluster, cluster.members[0])
+        assert lost.wait(DEADLINE_S - 10)

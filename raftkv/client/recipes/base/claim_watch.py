@@ -82,7 +82,7 @@ class ClaimWatch:
 
     def follow(self, watch: Coroutine[Any, Any, None]) -> None:
         """Start the holder's own watch at once, in place of the default one. That watch has to call `lose`."""
-        self._is_watching = True
+        self._start_watching()
         self._task = start(self._kv, watch, "raftkv-grant")
 
     def end(self) -> None:
@@ -90,6 +90,8 @@ class ClaimWatch:
         if self.is_lost:
             self.lose()
         self.is_over = True
+        if self._is_watching:
+            self._lease_listeners().discard(self._on_lease_lost)
         if self._timer is not None:
             self._timer.cancel()
         if self._task is not None:
@@ -113,6 +115,18 @@ class ClaimWatch:
             else:
                 self._loop.call_soon_threadsafe(call)
 
+    def _start_watching(self) -> None:
+        """The lease reports its loss directly, because the watch's request may end only at its timeout."""
+        self._is_watching = True
+        self._lease_listeners().add(self._on_lease_lost)
+
+    def _lease_listeners(self) -> set[Callable[[], None]]:
+        return getattr(self._lease.kept, "_on_lost", set())  # the lease may be of a class of the program
+
+    def _on_lease_lost(self) -> None:
+        if not self.is_over:
+            self.lose()
+
     def _ensure_event(self) -> "asyncio.Event":
         if not self._events:
             event: Any = new_event(self._kv)
@@ -129,7 +143,7 @@ class ClaimWatch:
 
             if running_loop() is not self._loop:
                 return  # called from another thread; the timer will start the watch in the right loop
-        self._is_watching = True
+        self._start_watching()
         revision = run(self._check()) if is_blocking(self._kv) else None
         if not self._is_lost:
             self._task = start(self._kv, self._watch(revision), "raftkv-claim")
