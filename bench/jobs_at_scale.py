@@ -29,8 +29,8 @@ from processes import BenchError, Cluster, Member, wait_until
 from raftkv_cluster import RaftkvKind
 
 import raftkv
-from raftkv.client.recipes.jobs.delays import OWN_LEASES_MAX
-from raftkv.client.recipes.jobs.leases import JOBS_PER_LEASE
+from raftkv.client.recipes.jobs.storage.delays import OWN_LEASES_MAX
+from raftkv.client.recipes.jobs.storage.leases import JOBS_PER_LEASE
 from raftkv.server.api.reports import LONG_RANGE_KEYS
 from raftkv.server.storage.data_directory import STORE_NAME
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.group import GroupMember as GroupMember
     from raftkv.client.recipes.jobs.jobs import AsyncJobClaim as AsyncJobClaim
     from raftkv.client.recipes.jobs.jobs import AsyncJobs as AsyncJobs
-    from raftkv.client.recipes.jobs.model import Job as Job
-    from raftkv.client.recipes.jobs.options import NewJob as NewJob
-    from raftkv.client.recipes.jobs.progress import JobSummary as JobSummary
+    from raftkv.client.recipes.jobs.model.job import Job as Job
+    from raftkv.client.recipes.jobs.model.options import NewJob as NewJob
+    from raftkv.client.recipes.jobs.queries.summary import JobSummary as JobSummary
     from raftkv.client.recipes.lock import AsyncLock as AsyncLock
     from raftkv.client.recipes.lock import Holder as Holder
     from raftkv.client.recipes.pool import AsyncGrant as AsyncGrant
@@ -111,9 +111,9 @@ _NAMES = {
     "client.recipes.follow": "AsyncFollow Follow",
     "client.recipes.group": "AsyncGroup GroupMember",
     "client.recipes.jobs.jobs": "AsyncJobClaim AsyncJobs",
-    "client.recipes.jobs.model": "Job",
-    "client.recipes.jobs.options": "NewJob",
-    "client.recipes.jobs.progress": "JobSummary",
+    "client.recipes.jobs.model.job": "Job",
+    "client.recipes.jobs.model.options": "NewJob",
+    "client.recipes.jobs.queries.summary": "JobSummary",
     "client.recipes.lock": "AsyncLock Holder",
     "client.recipes.pool": "AsyncGrant AsyncPool",
     "client.recipes.queue": "AsyncClaim AsyncQueue Item",

@@ -1,11 +1,11 @@
 """The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
 
 Each claim of a job, each time limit and each delay or bucket of delays is a key on a lease
-(client/recipes/jobs/keys.py). So the leader's clock decides, and the end of a lease tells what to look at. Nothing is
-read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that workers use,
-too (client/recipes/jobs/upkeep.py). Work for a whole queue is done in steps, which take turns with all other work.
-The exception is a queue with `cron` jobs: it has a timer of a few minutes, and the leader's wall clock decides.
-That timer stands still while the leader does, so the leader checks those queues after a stall.
+(client/recipes/jobs/storage/keys.py). So the leader's clock decides, and the end of a lease tells what to look at.
+Nothing is read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that
+workers use, too (client/recipes/jobs/upkeep/settling.py). Work for a whole queue is done in steps, which take turns
+with all other work. The exception is a queue with `cron` jobs: it has a timer of a few minutes, and the leader's wall
+clock decides. That timer stands still while the leader does, so the leader checks those queues after a stall.
 
 Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
 prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
@@ -29,7 +29,7 @@ from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLar
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
-    from raftkv.client.recipes.jobs.upkeep import Upkeep
+    from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
     from raftkv.server.api.local import LocalApi  # it needs lmdb, which raftkv.testing does without
     from raftkv.server.member_client import MemberClient
 
@@ -285,7 +285,7 @@ class JobUpkeep:
         upkeep = await self._upkeep_of(prefix, name) if is_of_job or is_of_item else None
         if upkeep is None:
             return
-        from raftkv.client.recipes.jobs.model import as_id
+        from raftkv.client.recipes.jobs.model.job import as_id
         from raftkv.client.recipes.queue import item_number
 
         if is_of_job and (job_id := as_id(name)):
@@ -326,15 +326,15 @@ class JobUpkeep:
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:
-            await asyncio.to_thread(import_module, "raftkv.client.recipes.jobs.upkeep")
+            await asyncio.to_thread(import_module, "raftkv.client.recipes.jobs.upkeep.settling")
             await asyncio.to_thread(import_module, "raftkv.client.recipes.queue_mark")
             await asyncio.to_thread(import_module, "raftkv.server.member_client")
             from raftkv.server.member_client import MemberClient
 
             # Each change is conditional, so reads of what is applied here are enough.
             self._client = MemberClient(self._api, MEMBER, reads_here=True)
-        from raftkv.client.recipes.jobs.table import JobTable
-        from raftkv.client.recipes.jobs.upkeep import Upkeep
+        from raftkv.client.recipes.jobs.storage.table import JobTable
+        from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
         from raftkv.client.recipes.queue_mark import is_queue
 
         return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix, name) else None

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 import raftkv
-from raftkv.client.recipes.jobs.logs import store_log
+from raftkv.client.recipes.jobs.fleet.logs import store_log
 
 pytestmark = pytest.mark.browser
 

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs import delays, listing
+from raftkv.client.recipes.jobs.storage import delays, listing
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.upgrade import old_version

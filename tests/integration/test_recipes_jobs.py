@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.client.blocking.jobs import JobClaim
-from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,

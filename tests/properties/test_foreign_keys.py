@@ -10,7 +10,7 @@ import random
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
 from raftkv.server import upkeep

@@ -15,16 +15,16 @@ from functools import lru_cache, partial
 import pytest
 
 from raftkv.client.recipes.base import claims, entry_choice
-from raftkv.client.recipes.jobs import choice, claiming, reporting
 from raftkv.client.recipes.jobs import jobs as job_queue
-from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs import table as job_table
-from raftkv.client.recipes.jobs import upkeep as job_upkeep
-from raftkv.client.recipes.jobs import workers as job_workers
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model import unpack_job
-from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import unpack_job
+from raftkv.client.recipes.jobs.storage import table as job_table
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
+from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
+from raftkv.client.recipes.jobs.worker import choice, claiming, reporting
+from raftkv.client.recipes.jobs.worker import registry as job_workers
 from raftkv.client.results import KeyValue
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown, Unreachable
 from raftkv.server.upkeep import jobs_of

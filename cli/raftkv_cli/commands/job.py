@@ -15,8 +15,8 @@ from typing import Any
 from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.jobs.cron import next_run_text
-from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, Job
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes, sweep
 from raftkv_cli.call import Call

@@ -10,12 +10,12 @@ from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.drain import DrainedMachine, machine_named, suggestion
-from raftkv.client.recipes.jobs.machine_search import QueueMachines, machines_by_queue, machines_of
-from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, RUNNING, Job, machine_of, shortened
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, machine_of, shortened
 from raftkv.client.recipes.jobs.placement.amounts import numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
-from raftkv.client.recipes.jobs.workers import Worker
+from raftkv.client.recipes.jobs.queries.machine_search import QueueMachines, machines_by_queue, machines_of
+from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, machine_named, suggestion
+from raftkv.client.recipes.jobs.worker.registry import Worker
 from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 import raftkv_cli
+from raftkv.client.recipes.jobs.fleet.logs import store_late_lines, store_log
 from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
-from raftkv.client.recipes.jobs.logs import store_late_lines, store_log
-from raftkv.client.recipes.jobs.model import CANCELLED, RUNNING, Job
+from raftkv.client.recipes.jobs.model.job import CANCELLED, RUNNING, Job
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import cause_of, last_lines

@@ -15,8 +15,8 @@ import raftkv
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.machine import Machine
-from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX
-from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.common.printable import printable
 from raftkv.errors import LeaseNotFound, PermissionDenied
 from raftkv_cli import exit_codes

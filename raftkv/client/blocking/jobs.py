@@ -8,16 +8,16 @@ from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 
 from raftkv.client.blocking.claims import Hold, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
-from raftkv.client.recipes.jobs.bulk import Action
-from raftkv.client.recipes.jobs.drain import DrainedMachine
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
-from raftkv.client.recipes.jobs.model import Job, State
-from raftkv.client.recipes.jobs.options import NewJob, Payload
-from raftkv.client.recipes.jobs.progress import JobSummary
-from raftkv.client.recipes.jobs.usage import Usage
-from raftkv.client.recipes.jobs.work_call import StopEvent
-from raftkv.client.recipes.jobs.work_loop import HandlerResult, work
-from raftkv.client.recipes.jobs.workers import Worker
+from raftkv.client.recipes.jobs.model.job import Job, State
+from raftkv.client.recipes.jobs.model.options import NewJob, Payload
+from raftkv.client.recipes.jobs.queries.summary import JobSummary
+from raftkv.client.recipes.jobs.storage.bulk import Action
+from raftkv.client.recipes.jobs.storage.usage import Usage
+from raftkv.client.recipes.jobs.worker.drain import DrainedMachine
+from raftkv.client.recipes.jobs.worker.registry import Worker
+from raftkv.client.recipes.jobs.worker.work_call import StopEvent
+from raftkv.client.recipes.jobs.worker.work_loop import HandlerResult, work
 from raftkv.common.units import Revision
 
 

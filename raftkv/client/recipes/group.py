@@ -29,7 +29,7 @@ _QUEUE_TABLES: Final = frozenset(
 )
 """The tables in which queues of jobs or items have keys with a lease.
 
-They are defined in jobs/keys.py, jobs/workers.py, queue.py and idle_workers.py.
+They are defined in jobs/storage/keys.py, jobs/worker/registry.py, queue.py and idle_workers.py.
 """
 
 

@@ -12,8 +12,8 @@ from typing import Final
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import MARK, WAKE_UP_KEY
 from raftkv.client.recipes.base.paging import after, page, read
-from raftkv.client.recipes.jobs.model import Job
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.queue import item_number
 from raftkv.client.sansio.txn import Get
 

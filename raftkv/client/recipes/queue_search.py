@@ -16,7 +16,7 @@ from raftkv.wire.commands import prefix_range_end
 PAGE_KEYS: Final = 500
 
 _ALL_KEYS: Final = b"\0", b"\0"
-# The tables that can have a key for each job, item or day, by the shape of these keys (queue.py and jobs/keys.py).
+# The tables that can have a key for each job, item or day, by the shape of these keys (queue.py, jobs/storage/).
 _LARGE_TABLE: Final = re.compile(
     rb"/[dj]/(?=[^/]+\Z)|/w/(?=[^/]+/[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/|needing/)|/e/raftkv\."
     rb"|/raftkv\.[a-z]+/"

@@ -44,11 +44,11 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
-# and jobs/keys.py).
+# and jobs/storage/keys.py).
 _LARGE_TABLE: Final = re.compile(
     rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.|/raftkv\.(?:awaited|failed)/"
 )
-# The key of a worker or of a drained machine (jobs/workers.py, jobs/drain.py). Its queue may never have had a job.
+# The key of a worker or of a drained machine (jobs/worker/). Its queue may never have had a job.
 _MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.drained/")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)

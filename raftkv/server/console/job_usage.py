@@ -3,8 +3,8 @@
 import time
 from typing import Final
 
-from raftkv.client.recipes.jobs.usage import DAY_S, day_of
-from raftkv.client.recipes.jobs.usage_report import report
+from raftkv.client.recipes.jobs.queries.usage_report import report
+from raftkv.client.recipes.jobs.storage.usage import DAY_S, day_of
 from raftkv.errors import InvalidRequest
 from raftkv.server.console.call import Json, RouteCall, may_read
 from raftkv.server.console.catalog import JOBS

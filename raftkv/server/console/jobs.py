@@ -11,10 +11,8 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.cron import next_run_text
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.listing import Listing, Snapshot, order_of
-from raftkv.client.recipes.jobs.model import (
+from raftkv.client.recipes.jobs.model.job import (
     FAILED,
     QUEUED,
     RETRYABLE,
@@ -25,10 +23,12 @@ from raftkv.client.recipes.jobs.model import (
     Job,
     unpack_job,
 )
-from raftkv.client.recipes.jobs.reason import reason
-from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
+from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.storage.listing import Listing, Snapshot, order_of
+from raftkv.client.recipes.jobs.storage.state_index import INDEXED_STATES
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.submitting import QUEUED_JOBS_MAX
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound

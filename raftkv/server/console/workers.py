@@ -7,12 +7,12 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any, Final, Iterable
 
-from raftkv.client.recipes.jobs.drain import DrainedMachine, drain, end_drain, read_drained
-from raftkv.client.recipes.jobs.failures import FailureTable
 from raftkv.client.recipes.jobs.placement.amounts import Amounts, numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, is_silent, read_machines
-from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.worker.drain import DrainedMachine, drain, end_drain, read_drained
+from raftkv.client.recipes.jobs.worker.failing_machines import FailureTable
+from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable
 from raftkv.errors import InvalidRequest, KeyNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
 from raftkv.server.console.catalog import JOBS

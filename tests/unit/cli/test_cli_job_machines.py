@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.client.recipes.base.adapter import run
-from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, MachineRecord, pack
 
 

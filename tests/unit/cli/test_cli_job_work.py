@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.logs import LOGS_MAX, with_log
+from raftkv.client.recipes.jobs.fleet.logs import LOGS_MAX, with_log
 from raftkv.client.tls import Tls
 from raftkv.errors import InvalidRequest
 from raftkv_cli.exit_codes import Failed, UsageError

@@ -1,1 +1,14 @@
-"""The job queue. Start with jobs.py, the interface; keys.py describes the keys of a queue."""
+"""The job queue. Start with jobs.py, the interface. docs/architecture.md follows one job through these folders.
+
+    fleet/          the machines of `raftkv job work`, which use the interface
+    jobs.py         the interface
+    submitting.py   writes new jobs
+    queries/        why a job waits, summaries, watches, gauges and usage
+    worker/         registers a worker, claims jobs, runs their handlers, and reports
+    upkeep/         lost workers, due times, cron and sweeps
+    placement/      the keys of machines, and the rules that place jobs on them
+    storage/        the keys and indexes of a queue, and the transaction behind each change
+    model/          a job as a value, with its state changes and options
+
+Each imports only what stands below it.
+"""

@@ -1,10 +1,6 @@
 """The public interface of the job queue. Neither a failed nor a late worker can corrupt the state of a job.
 
-keys.py describes the keys, model.py the state changes, and table.py the transaction behind each change. submitting.py
-writes new jobs, bulk.py changes many at once, and watching.py follows their changes. claiming.py finds a worker's next
-job, reporting.py sends its reports, and batching.py lets `work` do both for many jobs at once. upkeep.py handles the
-jobs of failed workers.
-
+Its methods check their arguments, and call submitting.py or the folders that `__init__.py` lists.
 `blocking/jobs.py` forwards to this file.
 """
 
@@ -35,32 +31,32 @@ from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
-from raftkv.client.recipes.jobs import drain as drains
-from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.batching import Batcher, Slots, StartedJob
-from raftkv.client.recipes.jobs.bulk import IS_POSSIBLE, Action, BulkChange
-from raftkv.client.recipes.jobs.choice import JobChoice
-from raftkv.client.recipes.jobs.claiming import Held, JobClaimer
-from raftkv.client.recipes.jobs.dependencies import (
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job, State
+from raftkv.client.recipes.jobs.model.options import NewJob, Payload
+from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.queries.summary import JobSummary, summarize, wait_for_all
+from raftkv.client.recipes.jobs.queries.watching import changes_of, changes_of_all, wait_for_end
+from raftkv.client.recipes.jobs.storage.bulk import IS_POSSIBLE, Action, BulkChange
+from raftkv.client.recipes.jobs.storage.dependencies import (
     check_needed_labels,
     read_dependencies,
     recheck_dependencies,
     retried,
 )
-from raftkv.client.recipes.jobs.drain import DrainedMachine
-from raftkv.client.recipes.jobs.model import SUCCEEDED, Job, State
-from raftkv.client.recipes.jobs.options import NewJob, Payload
-from raftkv.client.recipes.jobs.progress import JobSummary, summarize, wait_for_all
-from raftkv.client.recipes.jobs.reason import reason
-from raftkv.client.recipes.jobs.reporting import Report, Reporter
+from raftkv.client.recipes.jobs.storage.table import Attempt, JobTable
+from raftkv.client.recipes.jobs.storage.usage import Usage, read_usage
 from raftkv.client.recipes.jobs.submitting import Submitter
-from raftkv.client.recipes.jobs.table import Attempt, JobTable
-from raftkv.client.recipes.jobs.upkeep import Upkeep
-from raftkv.client.recipes.jobs.usage import Usage, read_usage
-from raftkv.client.recipes.jobs.watching import changes_of, changes_of_all, wait_for_end
-from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, handling_for
-from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
-from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
+from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
+from raftkv.client.recipes.jobs.worker import drain as drains
+from raftkv.client.recipes.jobs.worker.batching import Batcher, Slots, StartedJob
+from raftkv.client.recipes.jobs.worker.choice import JobChoice
+from raftkv.client.recipes.jobs.worker.claiming import Held, JobClaimer
+from raftkv.client.recipes.jobs.worker.drain import DrainedMachine
+from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable
+from raftkv.client.recipes.jobs.worker.reporting import Report, Reporter
+from raftkv.client.recipes.jobs.worker.work_call import StopEvent, WorkCall, handling_for
+from raftkv.client.recipes.jobs.worker.work_loop import HandlerResult, work_async
 from raftkv.client.sansio.requests import Bytes
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.common.units import Revision
@@ -303,7 +299,7 @@ class AsyncJobClaim(AsyncHold):
 
         await free_eventually(self._jobs.kv, self._lease, f"end the claim of job {job_id}", free)
 
-    # The methods below are called by `work` (work_loop.py).
+    # The methods below are called by `work` (worker/work_loop.py).
 
     async def _until_lost(self) -> None:
         """Wait for `lost` in a way that does not count as the handler having seen the event."""

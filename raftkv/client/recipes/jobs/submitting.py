@@ -4,8 +4,8 @@ Each job gets the next value of the counter `n`, its place in the order of submi
 knows the counter, and advances it by compare-and-put in the transaction that writes the job. Otherwise it first
 reserves numbers with `increment`. That is one more write, but it cannot conflict, so submitters do not starve.
 
-Small jobs without options take a fast path (stencil.py). Their ids are generated here, so they cannot exist yet. The
-conditions of their transactions only keep a retried request from writing them twice.
+Small jobs without options take a fast path (storage/stencil.py). Their ids are generated here, so they cannot exist
+yet. The conditions of their transactions only keep a retried request from writing them twice.
 """
 
 import os
@@ -17,16 +17,21 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import pages
-from raftkv.client.recipes.jobs import label_waits
-from raftkv.client.recipes.jobs.dependencies import check_chain, read_dependencies, recheck_dependencies, unfinished
-from raftkv.client.recipes.jobs.kinds import QueuedKinds
-from raftkv.client.recipes.jobs.label_waits import is_label_entry
-from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded
-from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_without_options
-from raftkv.client.recipes.jobs.progress import no_job_has
-from raftkv.client.recipes.jobs.state_index import marked
-from raftkv.client.recipes.jobs.stencil import Draft, Stencil
-from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
+from raftkv.client.recipes.jobs.model.job import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded
+from raftkv.client.recipes.jobs.model.options import NewJob, Payload, plain_job, text_without_options
+from raftkv.client.recipes.jobs.queries.summary import no_job_has
+from raftkv.client.recipes.jobs.storage import label_waits
+from raftkv.client.recipes.jobs.storage.dependencies import (
+    check_chain,
+    read_dependencies,
+    recheck_dependencies,
+    unfinished,
+)
+from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
+from raftkv.client.recipes.jobs.storage.label_waits import is_label_entry
+from raftkv.client.recipes.jobs.storage.state_index import marked
+from raftkv.client.recipes.jobs.storage.stencil import Draft, Stencil
+from raftkv.client.recipes.jobs.storage.table import BATCH_BYTES_MAX, Change, JobTable, batches
 from raftkv.client.recipes.jobs.tenants import check_tenants
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested

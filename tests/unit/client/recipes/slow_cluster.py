@@ -4,7 +4,7 @@ import asyncio
 import selectors
 
 from raftkv.client.recipes.base import waiting
-from raftkv.client.recipes.jobs import upkeep as job_upkeep
+from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
 from tests.unit.client.recipes.conftest import new_cluster
 
 POLL_S = 0.05

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import pytest
 
-from raftkv.client.recipes.jobs import usage
-from raftkv.client.recipes.jobs.model import Job, find_job
-from raftkv.client.recipes.jobs.reason import reason
-from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.client.recipes.jobs.usage_report import report
+from raftkv.client.recipes.jobs.model.job import Job, find_job
+from raftkv.client.recipes.jobs.queries.explain import reason
+from raftkv.client.recipes.jobs.queries.usage_report import report
+from raftkv.client.recipes.jobs.storage import usage
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.rendezvous.model import UNSEEN_LISTED_MAX
 from raftkv.client.recipes.rendezvous.runs import show_run
 from raftkv.client.recipes.rendezvous.torchft_quorum import Options, Quorum, job_prefix, read_member

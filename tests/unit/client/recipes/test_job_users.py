@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX, NO_WORKER, Job
+from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX, NO_WORKER, Job
 from raftkv.client.tls import Tls, TlsConnector
 
 

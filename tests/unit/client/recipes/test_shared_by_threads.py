@@ -7,9 +7,10 @@ import pytest
 from raftkv import testing
 from raftkv.client.recipes import queue
 from raftkv.client.recipes.base import entry_choice, key_queue, names, waiting
-from raftkv.client.recipes.jobs import choice, claiming, table
 from raftkv.client.recipes.jobs import jobs as job_queue
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.storage import table
+from raftkv.client.recipes.jobs.worker import choice, claiming
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.conftest import new_cluster

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs import gauges
+from raftkv.client.recipes.jobs.queries import gauges
 from raftkv.server.metrics import metrics, work_metrics
 from raftkv.testing import raftkv_cluster  # noqa: F401
 from tests.unit.server.metrics.test_metrics import scrape, server  # noqa: F401

@@ -26,7 +26,8 @@ from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, sid
 from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
 from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model import machine_of
+from raftkv.client.recipes.jobs.model.job import machine_of
+from raftkv.client.recipes.jobs.model.resources import checked_resources
 from raftkv.client.recipes.jobs.placement.amounts import CPU, GPU, Amounts, fits, numbers_of, without
 from raftkv.client.recipes.jobs.placement.records import (
     FleetKeys,
@@ -36,7 +37,6 @@ from raftkv.client.recipes.jobs.placement.records import (
     read_machines,
     unpack_offer,
 )
-from raftkv.client.recipes.jobs.resources import checked_resources
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put

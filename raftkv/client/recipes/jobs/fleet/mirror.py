@@ -10,9 +10,8 @@ from itertools import islice
 from typing import Final, Iterator, NamedTuple
 
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
-from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.failures import is_aside_key
-from raftkv.client.recipes.jobs.model import QUEUED
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import QUEUED
 from raftkv.client.recipes.jobs.placement.records import (
     FLEET,
     FleetKeys,
@@ -22,8 +21,9 @@ from raftkv.client.recipes.jobs.placement.records import (
     kind_of,
     unpack_machine,
 )
-from raftkv.client.recipes.jobs.reading import DOCUMENTS_READ
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.storage.reading import DOCUMENTS_READ
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.worker.failing_machines import is_aside_key
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
@@ -115,7 +115,7 @@ class Mirror:
                         self._on_document(job_id, document)
 
     def _apply(self, entry: KeyValue, *, exists: bool) -> None:
-        """Update the copy for one key that was written or deleted. keys.py describes the tables."""
+        """Update the copy for one key that was written or deleted. storage/keys.py describes the tables."""
         table, keys, key = self._table, self._keys, entry.key
         part, _, name = key[len(table.prefix) :].partition(b"/")
         if part == b"j":

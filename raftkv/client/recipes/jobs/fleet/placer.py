@@ -20,8 +20,8 @@ from raftkv.client.recipes.jobs.fleet.mirror import WITHOUT_GRANT, Mirror, Queue
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placement, plan
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, Kind, pack
-from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
-from raftkv.client.recipes.jobs.workers import ELSEWHERE_S
+from raftkv.client.recipes.jobs.upkeep.settling import LAST_UPKEEP_KEY
+from raftkv.client.recipes.jobs.worker.registry import ELSEWHERE_S
 from raftkv.client.recipes.pool import AsyncPool, PoolInfo
 from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put, missing
 from raftkv.common.units import Revision

@@ -1,7 +1,7 @@
 """How a machine claims an offered job, and what it releases at the end.
 
-The claim is that of any worker (claiming.py), with the further conditions that the offer and the grant still exist. If
-a job needs several machines, each machine adds its claim, and the last one starts the job.
+The claim is that of any worker (worker/claiming.py), with the further conditions that the offer and the grant still
+exist. If a job needs several machines, each machine adds its claim, and the last one starts the job.
 """
 
 from dataclasses import dataclass
@@ -12,13 +12,13 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
-from raftkv.client.recipes.jobs.batching import StartedJob
 from raftkv.client.recipes.jobs.fleet.grants import restart_run_limit, revoke, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
-from raftkv.client.recipes.jobs.model import QUEUED
+from raftkv.client.recipes.jobs.model.job import QUEUED
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, Offer, Rank, pack, request_id, unpack_rank
+from raftkv.client.recipes.jobs.worker.batching import StartedJob
 from raftkv.client.recipes.pool import AsyncGrant
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import (

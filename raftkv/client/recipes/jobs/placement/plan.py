@@ -14,9 +14,9 @@ from collections import Counter
 from heapq import heapify, heappop, heappush
 from typing import Any, Collection, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
+from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import GPU, Amounts, fits, numbers_of, shortfall, used_by, without
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, MachineRecord, Offer, Turn
-from raftkv.client.recipes.jobs.resources import has_all
 
 RESERVED_FRACTION: Final = 0.25
 BLOCKED_KINDS_MAX: Final = 100

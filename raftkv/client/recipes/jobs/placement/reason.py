@@ -3,11 +3,11 @@
 from typing import Final, Mapping
 
 from raftkv.client.recipes.base.paging import PAGE_KEYS, pages, read
-from raftkv.client.recipes.jobs.model import Job, id_of_queue_name, is_queue_name, queue_name
+from raftkv.client.recipes.jobs.model.job import Job, id_of_queue_name, is_queue_name, queue_name
 from raftkv.client.recipes.jobs.placement.amounts import used_by
 from raftkv.client.recipes.jobs.placement.plan import Fleet
 from raftkv.client.recipes.jobs.placement.records import FleetKeys, MachineRecord, kind_of, read_machines, request_id
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
 from raftkv.client.sansio.txn import Get, Range
 from raftkv.errors import PermissionDenied, PoolRequestNotFound

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 import raftkv
-from raftkv.client.recipes.jobs.read_ahead import Partition
+from raftkv.client.recipes.jobs.worker.read_ahead import Partition
 from raftkv.wire.commands import RANGE, TXN
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request

@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs import choice
-from raftkv.client.recipes.jobs.choice import JobChoice
-from raftkv.client.recipes.jobs.options import NewJob
-from raftkv.client.recipes.jobs.resources import has_all
-from raftkv.client.recipes.jobs.table import Change, batches
-from raftkv.client.recipes.jobs.workers import BACK_S
+from raftkv.client.recipes.jobs.model.options import NewJob
+from raftkv.client.recipes.jobs.model.resources import has_all
+from raftkv.client.recipes.jobs.storage.table import Change, batches
+from raftkv.client.recipes.jobs.worker import choice
+from raftkv.client.recipes.jobs.worker.choice import JobChoice
+from raftkv.client.recipes.jobs.worker.registry import BACK_S
 from raftkv.errors import NotAcquired
 from tests.unit.client.recipes.jobs.test_workers import enter, worker  # noqa: F401
 

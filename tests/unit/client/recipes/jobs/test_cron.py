@@ -9,9 +9,10 @@ import pytest
 
 from raftkv import NewJob
 from raftkv.client.process import clock
-from raftkv.client.recipes.jobs import cron, timetable
-from raftkv.client.recipes.jobs.model import Job, run_of
-from raftkv.client.recipes.jobs.timetable import Timetable, in_zone
+from raftkv.client.recipes.jobs.model import timetable
+from raftkv.client.recipes.jobs.model.job import Job, run_of
+from raftkv.client.recipes.jobs.model.timetable import Timetable, in_zone
+from raftkv.client.recipes.jobs.upkeep import cron
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired, RaftKVError, Unreachable
 from raftkv.testing import Cluster
 

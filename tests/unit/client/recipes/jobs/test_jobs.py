@@ -7,9 +7,9 @@ from itertools import chain
 
 import pytest
 
-from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX
 from raftkv.client.recipes.queue import CLAIMS_BEFORE_DEMOTION, ITEMS_READ, AsyncQueue
 from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import (

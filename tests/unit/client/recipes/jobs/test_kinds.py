@@ -6,13 +6,14 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs import choice, kinds, needs_index
-from raftkv.client.recipes.jobs.kinds import QueuedKinds
-from raftkv.client.recipes.jobs.model import id_of_queue_name, queue_name
-from raftkv.client.recipes.jobs.options import NewJob
-from raftkv.client.recipes.jobs.read_ahead import ReadAhead
-from raftkv.client.recipes.jobs.resources import has_all
-from raftkv.client.recipes.jobs.workers import WorkerTable
+from raftkv.client.recipes.jobs.model.job import id_of_queue_name, queue_name
+from raftkv.client.recipes.jobs.model.options import NewJob
+from raftkv.client.recipes.jobs.model.resources import has_all
+from raftkv.client.recipes.jobs.storage import kinds, needs_index
+from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
+from raftkv.client.recipes.jobs.worker import choice
+from raftkv.client.recipes.jobs.worker.read_ahead import ReadAhead
+from raftkv.client.recipes.jobs.worker.registry import WorkerTable
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.errors import NoSpace
 from tests.unit.client.recipes.jobs.test_workers import enter, worker  # noqa: F401

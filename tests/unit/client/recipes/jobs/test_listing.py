@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs import listing
-from raftkv.client.recipes.jobs.model import STATES, Job, find_job, queue_name
-from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.model.job import STATES, Job, find_job, queue_name
+from raftkv.client.recipes.jobs.storage import listing
+from raftkv.client.recipes.jobs.storage.state_index import INDEXED_STATES
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Put
 from raftkv.errors import JobState, NoSpace, NotAcquired, PermissionDenied
 from raftkv.wire.commands import RANGE, TXN

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcquired
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN

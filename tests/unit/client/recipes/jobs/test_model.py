@@ -6,7 +6,7 @@ from dataclasses import FrozenInstanceError
 
 import pytest
 
-from raftkv.client.recipes.jobs.model import (
+from raftkv.client.recipes.jobs.model.job import (
     CANCELLED,
     ENDED,
     FAILED,
@@ -21,7 +21,7 @@ from raftkv.client.recipes.jobs.model import (
     queue_name,
     unpack_job,
 )
-from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest, JobState
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, NotAcquired
 from tests.unit.client.recipes.conftest import until
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv import NewJob
-from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
+from raftkv.client.recipes.jobs.model.job import DOCUMENT_BYTES_MAX, HISTORY_MAX, SHORT_HISTORY, unpack_job
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest
 from tests.unit.client.recipes.test_job_users import jobs_of

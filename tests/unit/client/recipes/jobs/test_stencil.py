@@ -5,10 +5,10 @@ import itertools
 
 import pytest
 
-from raftkv.client.recipes.jobs.options import NewJob
-from raftkv.client.recipes.jobs.state_index import marked
-from raftkv.client.recipes.jobs.stencil import Draft, Stencil
-from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.model.options import NewJob
+from raftkv.client.recipes.jobs.storage.state_index import marked
+from raftkv.client.recipes.jobs.storage.stencil import Draft, Stencil
+from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Put
 from raftkv.errors import DeadlineExceeded, NoSpace
 from raftkv.wire.commands import INCREMENT, TXN

@@ -109,7 +109,7 @@ def test_work_that_could_not_know_of_the_stop_counts(jobs, caplog):
 
 @pytest.mark.parametrize("how", ["stop", "cancelled task", "cancelled job"])
 async def test_a_handler_of_asyncio_is_cancelled_and_can_clean_up(kv, monkeypatch, how):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop, begun, seen = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event(), []
     await jobs.submit("x", job_id="a", attempts=1)
 
@@ -169,7 +169,7 @@ async def test_only_a_task_that_has_seen_the_stop_gives_its_job_back(kv):
 
 @pytest.mark.parametrize("how", ["stop", "cancelled task", "cancelled job"])
 async def test_a_job_is_kept_until_the_threads_of_its_cancelled_handler_have_ended(kv, monkeypatch, how):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop, is_cancelled = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event()
     begun, may_end, has_ended, told = threading.Event(), threading.Event(), threading.Event(), []
     await jobs.submit("x", job_id="a", attempts=1)
@@ -207,7 +207,7 @@ async def test_a_job_is_kept_until_the_threads_of_its_cancelled_handler_have_end
 
 
 async def test_a_cancelled_handler_can_still_complete_its_job(kv, monkeypatch):
-    monkeypatch.setattr("raftkv.client.recipes.jobs.work_loop.WATCHED_AFTER_S", 0)
+    monkeypatch.setattr("raftkv.client.recipes.jobs.worker.work_loop.WATCHED_AFTER_S", 0)
     jobs, stop = kv.jobs("x", **LONG), asyncio.Event()
     await jobs.submit("x", job_id="a")
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv import JobSummary, NewJob
-from raftkv.client.recipes.jobs import label_waits
+from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired, Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
 
-from raftkv.client.recipes.jobs.timetable import Timetable, in_zone
+from raftkv.client.recipes.jobs.model.timetable import Timetable, in_zone
 from raftkv.errors import InvalidRequest
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400

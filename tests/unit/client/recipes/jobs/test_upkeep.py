@@ -5,11 +5,11 @@ from itertools import pairwise
 
 import pytest
 
-from raftkv.client.recipes.jobs import delays
-from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs import table as job_table
-from raftkv.client.recipes.jobs import upkeep as job_upkeep
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.storage import delays
+from raftkv.client.recipes.jobs.storage import table as job_table
+from raftkv.client.recipes.jobs.upkeep import settling as job_upkeep
 from raftkv.errors import NotAcquired
 
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes import queue_search
-from raftkv.client.recipes.jobs import usage
-from raftkv.client.recipes.jobs.usage_report import queues_with_usage, report
+from raftkv.client.recipes.jobs.queries.usage_report import queues_with_usage, report
+from raftkv.client.recipes.jobs.storage import usage
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM

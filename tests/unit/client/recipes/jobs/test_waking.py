@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.client.recipes.base.paging import ranges_of, read_since
-from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.sansio.txn import Get
 from raftkv.wire.commands import READ_TXN, SERIALIZABLE, TXN
 from tests.unit.client.recipes.jobs.test_many_jobs import settle

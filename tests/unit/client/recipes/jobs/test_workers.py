@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.resources import DEMAND, has_all
+from raftkv.client.recipes.jobs.model.resources import DEMAND, has_all
 from raftkv.errors import InvalidRequest, NotAcquired
 from tests.unit.client.recipes.conftest import lose_lease
 

@@ -3,10 +3,10 @@
 from collections import Counter
 from random import Random
 
+from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
 from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, plan
 from raftkv.client.recipes.jobs.placement.records import Kind, MachineRecord
-from raftkv.client.recipes.jobs.resources import has_all
 
 SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
 WISHES = [{}, {"cpu": 6}, {"gpu": 1}, {"gpu": 4, "cpu": 8}, {"gpu": 8}, {"gpu": 2, "model": "t4"}, {"gpu": 16}]

@@ -1,0 +1,759 @@
+"""A job's document, its state changes, and its names in the indexes: pure functions for the recipe in jobs.py.
+
+The document is JSON, so that other programs can read it. Its times are the wall-clock times of the clients that wrote
+them. Leases, not these times, decide when a delay or a time limit is over.
+
+Clients of version 0.1 refuse a document with unknown fields, but preserve its labels. So the fields in LATER_FIELDS are
+stored as JSON inside reserved labels, if a job uses them. A client that knows such a label drops the unknown fields in
+it, so each later release needs a label of its own for its new fields.
+"""
+
+import json
+import re
+from copy import copy
+from dataclasses import MISSING, dataclass, field, fields, make_dataclass, replace
+from itertools import dropwhile
+from operator import attrgetter
+from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
+from raftkv.client.recipes.base.reports import as_text
+from raftkv.client.recipes.jobs.model.resources import DEMAND, demand
+from raftkv.client.results import KeyValue
+from raftkv.common.limits import DEFAULT_LIMITS, KIB
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, JobState
+
+State: TypeAlias = Literal["submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out"]
+
+SUBMITTED: Final = "submitted"
+QUEUED: Final = "queued"
+RUNNING: Final = "running"
+SUCCEEDED: Final = "succeeded"
+FAILED: Final = "failed"
+CANCELLED: Final = "cancelled"
+TIMED_OUT: Final = "timed_out"
+STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
+ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
+# The states from which a job can be retried.
+RETRYABLE: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
+NO_WORKER: Final = "-"
+"""The `who` of a history entry for a change that no client has asked for."""
+NEEDS_MAX: Final = 1_000
+COUNTS_FAILURES: Final = "raftkv_0.3.2_or_later"
+"""A resource that is added to the document of a job with `max_failures`.
+
+Older workers would not count the job's failure. They lack this resource, so they do not claim the job.
+"""
+PAUSE_MAX_S: Final = 3600.0
+RETURNS_AT_ONCE: Final = 3
+"""A job that was given back more than this many times in a row waits before it is queued again."""
+RETURN_PAUSE_MAX_S: Final = 60.0
+
+DOCUMENT_BYTES_MAX: Final = DEFAULT_LIMITS.value_bytes_max
+RESERVED_BYTES: Final = 16 * KIB
+"""The space that a new job's document must leave free for its history and its result."""
+ERROR_BYTES_MAX: Final = 8 * KIB
+TEXT_BYTES_MAX: Final = 1 * KIB
+NOTE_BYTES_MAX: Final = 200
+NAME_BYTES_MAX: Final = 100
+HISTORY_MAX: Final = 100
+SHORT_HISTORY: Final = 4
+OWNERS_LISTED_MAX: Final = 100
+MACHINES_MAX: Final = 20
+KEYS_PER_JOB_MAX: Final = 16
+REMARKS_MAX: Final = 20
+_NEVER_S: Final = 1e12
+"""The `every` that is stored for a job with `cron`, so that clients of version 0.3 do not run the job itself.
+
+They refuse to unblock a job with `every`, and cannot retry this one because no lease lasts so long.
+"""
+
+TEXTS: Final = ("progress", "result", "error")
+ARGUMENTS: Final = (
+    *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
+    *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+    "max_failures",
+    *("tenant", "priority_class"),
+    *("directory", "env"),
+    *("cron", "zone", "missed"),
+)
+"""The fields that `Job.is_same` compares. It compares the priority, which can change, and the labels separately."""
+TRACE: Final = frozenset({"traceparent", "tracestate"})
+"""Labels with the trace of the submitter (W3C Trace Context). They differ when the same job is submitted again."""
+
+LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
+    "raftkv": ("pause", "keep", "needs", "waits_for", "starts", "every", "runs", "link"),
+    "raftkv+": (
+        *("returns", "unmet", "follows", "retry_timed_out", "progress_limit", "keep_failed", "priority_before"),
+        *("resources", "failed_on"),
+    ),
+    "raftkv++": (
+        *("cron", "zone", "missed", "next_run", "scheduled", "skipped", "gap"),
+        "max_failures",
+        "tenant",
+        "priority_class",
+        *("directory", "env", "logs"),
+    ),
+}
+
+_TIMES: Final = ("pause", "keep", "keep_failed", "starts", "every", "progress_limit")
+_REPEATABLE: Final = (str, list)
+_QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
+_DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
+# The allowed state changes. A retry, which leaves an ended state, is checked by `Job.retried` instead.
+_NEXT: Final[Mapping[str, frozenset[str]]] = {
+    SUBMITTED: frozenset({QUEUED, FAILED, CANCELLED}),
+    QUEUED: frozenset({RUNNING, CANCELLED}),
+    RUNNING: frozenset({SUBMITTED, QUEUED, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT}),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job as it was when it was read. The object does not follow later changes.
+
+    Durations are in seconds, and 0 means no limit or no wait. Points in time are in seconds since 1970. `raftkv.NewJob`
+    describes the options in more detail.
+
+    Attributes:
+        id: The id, which is unique in the queue.
+        payload: The payload as text. `json()` parses it.
+        state: "submitted" (on hold, recurring, or waiting for a time or for other jobs), "queued", "running",
+            "succeeded", "failed", "cancelled" or "timed_out".
+        priority: Jobs with a larger priority are claimed first.
+        attempt: The number of the current or last attempt, from 1. It is 0 before the first attempt.
+        attempts_max: The maximum number of attempts.
+        run_limit: The maximum duration of one attempt.
+        workers: How many workers must run the job together.
+        labels: The names and values by which the job can be found.
+        progress: The last progress that a worker has reported.
+        result: The result that a worker has reported, as text.
+        error: Why the last attempt or the job has failed.
+        dead: Whether the job has failed because its last allowed attempt failed.
+        owners: The names of the workers that run it now, at most 100. Not to be confused with `owner`.
+        history: The latest state changes, oldest first. Each has `state`, `who`, `when` and `attempt`, and may have
+            `note` and `user`.
+        order: The job's sequence number in the order of submission.
+        revision: The revision of the job's last change.
+        pause: The older name of `retry_delay`.
+        keep: How long the job is kept after it has succeeded or was cancelled.
+        needs: The ids of the jobs that must succeed first.
+        waits_for: The dependencies from `needs` and `follows` that the job still waits for.
+        starts: The approximate time at which the job will be queued, or 0 if it waits for no time.
+        every: The interval between the runs of a recurring job.
+        runs: How many runs were created from a recurring job.
+        link: Where to see more, such as the URL of a log, as a worker has reported it.
+        returns: How often the job was given back since its last attempt that counts.
+        unmet: The dependencies that the job still waited for when it ended.
+        follows: The ids of the jobs that must end first, with or without success.
+        retry_timed_out: Whether an attempt that exceeds `run_limit` is followed by another one.
+        progress_limit: How long an attempt may go without a report of progress.
+        keep_failed: How long the job is kept after it has failed or timed out.
+        priority_before: The priority with which the job was submitted if it was changed since, otherwise None.
+        resources: What its workers must have.
+        failed_on: The machines on which attempts have failed. Only recorded for a job with one worker.
+        max_failures: The number of failed jobs with the same labels at which the waiting ones are cancelled.
+        tenant: The tenant that was given at the submission. See `owner`.
+        priority_class: The priority class of the job in the pool of its worker.
+        directory: The directory in which `raftkv job work` runs the command.
+        env: The additional environment variables of that command.
+        logs: Where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
+            `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
+        cron: The cron expression of a recurring job.
+        zone: The time zone of `cron`.
+        missed: "once" or "skip": whether a run is created after times of `cron` were missed.
+        next_run: The next scheduled time of a job with `cron`.
+        scheduled: The last scheduled time of a job with `cron`. In one of its runs, the time that the run stands for.
+        skipped: Why no run was created for the last scheduled time.
+        gap: The start and the end of the last period in which scheduled times were missed.
+    """
+
+    id: str
+    payload: str
+    state: State = SUBMITTED
+    priority: int = 0
+    attempt: int = 0
+    attempts_max: int = 3
+    run_limit: float = 0.0
+    workers: int = 1
+    labels: dict[str, str] = field(default_factory=dict)
+    progress: str = ""
+    result: str = ""
+    error: str = ""
+    dead: bool = False
+    owners: list[str] = field(default_factory=list)
+    history: list[dict[str, Any]] = field(default_factory=list)
+    order: int = 0
+    revision: Revision = 0
+    pause: float = 0.0
+    keep: float = 0.0
+    needs: list[str] = field(default_factory=list)
+    waits_for: list[str] = field(default_factory=list)
+    starts: float = 0.0
+    every: float = 0.0
+    runs: int = 0
+    link: str = ""
+    returns: int = 0
+    unmet: list[str] = field(default_factory=list)
+    follows: list[str] = field(default_factory=list)
+    retry_timed_out: bool = False
+    progress_limit: float = 0.0
+    keep_failed: float = 0.0
+    priority_before: int | None = None
+    resources: dict[str, Any] = field(default_factory=dict)
+    failed_on: list[str] = field(default_factory=list)
+    max_failures: int = 0
+    tenant: str = ""
+    priority_class: str = ""
+    directory: str = ""
+    env: dict[str, str] = field(default_factory=dict)
+    logs: list[dict[str, Any]] = field(default_factory=list)
+    cron: str = ""
+    zone: str = ""
+    missed: str = ""
+    next_run: float = 0.0
+    scheduled: float = 0.0
+    skipped: str = ""
+    gap: list[float] = field(default_factory=list)
+
+    def json(self) -> Any:
+        """Parse the payload as JSON.
+
+        Returns:
+            The value that was submitted, such as a dict.
+
+        Raises:
+            ValueError: The payload is not JSON.
+        """
+        return json.loads(self.payload)
+
+    @property
+    def retry_delay(self) -> float:
+        """The seconds between the first failed attempt and the next attempt. `pause` is the older name."""
+        return self.pause
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job has succeeded, failed, timed out or been cancelled."""
+        return self.state in ENDED
+
+    @property
+    def owner(self) -> str:
+        """Whom the job belongs to: its `tenant`, or else its `submitter`. Empty if it has neither."""
+        return self.tenant or self.submitter
+
+    @property
+    def submitter(self) -> str:
+        """The user who submitted the job or, for a run, its recurring job. Empty without authentication."""
+        return str(self.history[0].get("user", "")) if self.history and _is_submission(self.history[0]) else ""
+
+    @property
+    def is_recurring(self) -> bool:
+        """Whether the job has `every` or `cron`. Such a job does not run itself; runs are created from it."""
+        return bool(self.every or self.cron)
+
+    @property
+    def follows_cron(self) -> bool:
+        """Whether the job has `cron` and still creates runs, which it does until it is cancelled."""
+        return bool(self.cron) and self.state == SUBMITTED
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the history shows the start of any attempt, including one that was given back."""
+        return RUNNING in [line.get("state") for line in self.history]
+
+    @property
+    def kept_s(self) -> float:
+        """The seconds for which the job is kept in its present state before it is removed. 0 means no limit."""
+        # The limits apply to its runs. A cancelled job with `cron` stays, so that `retry` can start it again.
+        if self.cron:
+            return 0.0
+        if self.state in (SUCCEEDED, CANCELLED):
+            return self.keep
+        return self.keep_failed if self.has_ended else 0.0
+
+    @property
+    def is_on_hold(self) -> bool:
+        """Whether the job waits for `unblock`, and not for a time or for other jobs."""
+        return self.state == SUBMITTED and not self.starts and not self.waits_for and not self.cron
+
+    @property
+    def index_workers(self) -> int:
+        """For internal use: the number of workers as it is stored, which also encodes the resources they need."""
+        is_new = self.retry_timed_out or self.progress_limit > 0
+        return self.workers + DEMAND * demand(self._stored_resources, needs_new_worker=is_new)
+
+    @property
+    def _has_demand(self) -> bool:
+        """Whether workers of version 0.1 must not run the job (resources.py)."""
+        return self.index_workers > DEMAND
+
+    @property
+    def _stored_resources(self) -> dict[str, Any]:
+        return {**self.resources, COUNTS_FAILURES: 1} if self.max_failures else self.resources
+
+    def pack(self) -> bytes:
+        """Encode the document. If it is too large to store, shorten its history and error, and drop its logs."""
+        data = self._encode()
+        if len(data) <= DOCUMENT_BYTES_MAX:
+            return data
+        return replace(
+            self, history=cut_history(self.history, SHORT_HISTORY), error=shortened(self.error, TEXT_BYTES_MAX), logs=[]
+        )._encode()
+
+    def _encode(self) -> bytes:
+        if self.cron and not self.every:
+            return _replace(self, every=_NEVER_S)._encode()
+        document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
+        labels = document["labels"] = dict(self.labels)
+        for label, (values, defaults) in _LATER_VALUES.items():
+            if values(self) != defaults or (self.max_failures and "resources" in LATER_FIELDS[label]):
+                names = LATER_FIELDS[label]
+                later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
+                if self.max_failures and "resources" in names:
+                    later["resources"] = self._stored_resources
+                labels[label] = json.dumps(later, sort_keys=True)
+        document["workers"] = self.index_workers
+        # Python represents bytes that are not UTF-8 as lone surrogates. backslashreplace writes them as JSON escapes.
+        return _as_json(document).encode("utf-8", "backslashreplace")
+
+    def at_revision(self, revision: Revision) -> "Job":
+        """Return a copy of the job with the revision at which it was written."""
+        return _replace(self, revision=revision)
+
+    def is_same(self, other: "Job") -> bool:
+        """Whether both jobs were submitted with the same arguments."""
+        return self._arguments() == other._arguments()
+
+    def _arguments(self) -> Sequence[Any]:
+        priority = self.priority if self.priority_before is None else self.priority_before
+        labels = {label: text for label, text in self.labels.items() if label not in TRACE}
+        return [priority, labels, *(getattr(self, name) for name in ARGUMENTS)]
+
+    def moved(self, state: State, who: str, note: str = "", **changes: Any) -> "Job":
+        """Return the job in another state, with a new entry in its history.
+
+        Raises JobState if that state change is not allowed.
+        """
+        if state not in _NEXT.get(self.state, frozenset()):
+            raise JobState(f"job {self.id!r} is {self.state} and cannot become {state}", details={"state": self.state})
+        return self._noted(state, who, note, changes)
+
+    def _noted(self, state: State, who: str, note: str, changes: Mapping[str, Any]) -> "Job":
+        """Like `moved`, but without checking that the state change is allowed."""
+        line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
+        if note:
+            line["note"] = shortened(note, NOTE_BYTES_MAX)
+        draft = _Draft(*_all_values(self))
+        draft.state, draft.history = state, [*self.history, line]
+        if len(draft.history) > HISTORY_MAX:
+            draft.history = cut_history(draft.history, HISTORY_MAX)
+        return _frozen(draft, changes)
+
+    def signed(self, user: str, old: "Job | None") -> "Job":
+        """Return the job with `user` added to the history entries that `old` does not have yet.
+
+        The user is left out of changes that no client has asked for, and if the job would become too large.
+        """
+        if not user:
+            return self
+        known = [] if old is None else old.history
+        first = len(self.history)
+        while first and self.history[first - 1] not in known:
+            first -= 1
+        name = shortened(user, NAME_BYTES_MAX)
+        added = [line if line["who"] == NO_WORKER else {**line, "user": name} for line in self.history[first:]]
+        signed = _replace(self, history=[*self.history[:first], *added])
+        return signed if not added or len(signed.pack()) <= DOCUMENT_BYTES_MAX else self
+
+    def has_entry(self, entry: Mapping[str, Any]) -> bool:
+        """Whether the history has this entry, with or without a user."""
+        return bool(entries_from(self.history, entry))
+
+    def submitted(self, who: str) -> "Job":
+        """The new job with the first entry of its history."""
+        return self._noted(self.state, who, "", {})
+
+    def remarked(self, note: str) -> "Job":
+        """Add a note to the history of a recurring job. That history is kept short, because every check reads it."""
+        return replace(self, history=cut_history(self._noted(self.state, NO_WORKER, note, {}).history, REMARKS_MAX))
+
+    def released(self, who: str) -> "Job":
+        """The job after `unblock`: queued, whatever it waited for.
+
+        Raises JobState if it is recurring or not in the state "submitted". `moved` alone would also queue a running
+        job, which only its workers may do.
+        """
+        if self.state != SUBMITTED:
+            raise JobState(
+                f"job {self.id!r} cannot be unblocked: it is {self.state}, not on hold", details={"state": self.state}
+            )
+        if self.is_recurring:
+            raise JobState(
+                f"job {self.id!r} cannot be unblocked: it only creates other jobs", details={"state": self.state}
+            )
+        return self.moved(QUEUED, who, starts=0.0, waits_for=[])
+
+    def without_wait(self, who: str, note: str, **changes: Any) -> "Job":
+        """Apply `changes`, which end one of the job's waits, and queue the job if it waits for nothing else."""
+        changed = replace(self, **changes)
+        return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
+
+    def cancelled(self, who: str, note: str = "") -> "Job":
+        """The job after `cancel`. Raises JobState when it has ended."""
+        return self.moved(CANCELLED, who, note, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
+
+    def without_need(self, needed: str, who: str) -> "Job":
+        """The job, failed because its dependency `needed` was removed without having succeeded."""
+        note = f"job {needed}, which it needs, was removed and had not succeeded"
+        return self.moved(FAILED, who, note, error=note, starts=0.0, waits_for=[], unmet=self.waits_for)
+
+    def retried(self, who: str, waits_for: Sequence[str] = ()) -> "Job":
+        """The job after `retry`: it has all its attempts again, and waits for the jobs `waits_for`.
+
+        Raises JobState unless the job has ended without success.
+        """
+        if self.state not in RETRYABLE:
+            raise JobState(
+                f"job {self.id!r} is {self.state}: only failed, timed_out and cancelled jobs can be retried",
+                details={"state": self.state},
+            )
+        starts = time_in(self.every) if self.every else 0.0
+        changes: dict[str, Any] = {
+            "attempt": 0,
+            "dead": False,
+            "error": "",
+            "returns": 0,
+            "unmet": [],
+            "failed_on": [],
+            "starts": starts,
+            "next_run": 0.0,
+        }
+        state: State = SUBMITTED if starts or waits_for or self.cron else QUEUED
+        return self._noted(state, who, "retried", {**changes, "waits_for": list(waits_for)})
+
+    def prioritized(self, priority: int) -> "Job":
+        """The job with another priority, from its next attempt on. Raises JobState when it has ended."""
+        if self.has_ended:
+            raise JobState(f"job {self.id!r} has ended: it is {self.state}", details={"state": self.state})
+        before = self.priority if self.priority_before is None else self.priority_before
+        return replace(self, priority=priority, priority_before=None if before == priority else before)
+
+    def begun(self, owners: list[str], who: str) -> "Job":
+        """The job at the start of a new attempt by the workers `owners`."""
+        owners = owners[:OWNERS_LISTED_MAX]
+        return self.moved(RUNNING, who, attempt=self.attempt + 1, owners=owners, progress="", error="", link="")
+
+    def given_back(self, who: str, delay: float = 0.0) -> "Job":
+        """The job after an attempt that does not count, queued again at once or after `delay` seconds.
+
+        A job that is given back repeatedly gets a growing delay, so that it does not hold up the jobs behind it.
+        """
+        returns = self.returns + 1
+        if not delay and returns > RETURNS_AT_ONCE:
+            delay = min(2.0 ** min(returns - RETURNS_AT_ONCE, 30), RETURN_PAUSE_MAX_S)
+        changes: dict[str, Any] = {"error": "", "owners": [], "attempt": self.attempt - 1, "returns": returns}
+        if not delay:
+            return self.moved(QUEUED, who, "given back", **changes)
+        return self.moved(SUBMITTED, who, f"given back for {delay:g} s", starts=time_in(delay), **changes)
+
+    def given_up(self, who: str, note: str) -> "Job":
+        """The job after an attempt without success: queued again, or failed and `dead` if that was its last attempt."""
+        error = shortened(note, ERROR_BYTES_MAX)
+        changes: dict[str, Any] = {"owners": [], "returns": 0, "failed_on": self._failed_on()}
+        if self.attempt >= self.attempts_max:
+            text = f"{error} (attempt {self.attempt} of {self.attempts_max})"
+            return self.moved(FAILED, who, note, error=text, dead=True, **changes)
+        if not self.pause:
+            return self.moved(QUEUED, who, note, error=error, **changes)
+        pause = min(self.pause * 2.0 ** min(self.attempt - 1, 30), max(self.pause, PAUSE_MAX_S))
+        return self.moved(SUBMITTED, who, note, error=error, starts=time_in(pause), **changes)
+
+    def _failed_on(self) -> list[str]:
+        """Add the machine of this attempt to `failed_on`, unless several workers ran it and the cause is unknown."""
+        if len(self.owners) != 1:
+            return self.failed_on
+        machine = machine_of(self.owners[0])
+        return [*(other for other in self.failed_on if other != machine), machine][-MACHINES_MAX:]
+
+    def timed_out(self, who: str) -> "Job":
+        """The job after an attempt that exceeded the run limit."""
+        note = f"ran for longer than {self.run_limit:g} s"
+        if self.retry_timed_out and self.attempt < self.attempts_max:
+            return self.given_up(who, note)
+        return self.moved(TIMED_OUT, who, note, owners=[])
+
+    def stalled(self, who: str) -> "Job":
+        """The job after an attempt that exceeded the progress limit."""
+        return self.given_up(who, f"reported no progress for {self.progress_limit:g} s")
+
+    def failed(self, who: str, note: str) -> "Job":
+        """The job after a failure that is not to be retried."""
+        return self.moved(FAILED, who, note, error=shortened(note, ERROR_BYTES_MAX), owners=[])
+
+    def succeeded(self, who: str, result: str) -> "Job":
+        """The job after its last worker has completed it. Raises InvalidRequest as `partly_completed` does."""
+        return self.moved(SUCCEEDED, who, owners=[]).partly_completed(result)
+
+    def partly_completed(self, result: str) -> "Job":
+        """The job after one of its workers has completed it. An empty `result` keeps an earlier worker's result.
+
+        Raises InvalidRequest if the result is too large to be stored.
+        """
+        if not result:
+            return self
+        done = _replace(self, result=result)
+        if len(done.pack()) > DOCUMENT_BYTES_MAX:
+            raise InvalidRequest(
+                f"the result of job {self.id!r} is too large: it has {len(result)} characters, and the job with its "
+                f"payload at most {DOCUMENT_BYTES_MAX} bytes; store the result under a key of its own"
+            )
+        return done
+
+
+_DEFAULTS: Final[Mapping[str, Any]] = {
+    each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
+}
+# Every change of a job encodes its document, so whatever is the same for all jobs is computed once, here.
+_FIRST_FIELDS: Final = sorted(_DEFAULTS.keys() - {"revision"}.union(*LATER_FIELDS.values()))
+_first_values: Final = attrgetter(*_FIRST_FIELDS)
+_LATER_VALUES: Final = {
+    label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
+}
+_as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True, check_circular=False).encode
+_all_values: Final = attrgetter(*_DEFAULTS)
+# A frozen dataclass needs a function call to set each field, and a worker creates five Job objects per job. For speed,
+# they are built as instances of this mutable class with the same slots, and `_frozen` then changes their class.
+_Draft: Final[Any] = make_dataclass(
+    "Job",
+    [(each.name, each.type, copy(each)) for each in fields(Job)],
+    slots=True,
+    eq=False,
+    repr=False,
+)
+
+
+def _frozen(draft: Any, changes: Mapping[str, Any]) -> Job:
+    """Apply the changes to a `_Draft`, and turn it into a Job in place."""
+    for name, value in changes.items():
+        setattr(draft, name, value)
+    draft.__class__ = Job
+    job: Job = draft
+    return job
+
+
+def _replace(job: Job, **changes: Any) -> Job:
+    """A faster `dataclasses.replace`, without its loop over all fields."""
+    return _frozen(_Draft(*_all_values(job)), changes)
+
+
+def _is_submission(line: Mapping[str, Any]) -> bool:
+    """Whether this history entry records the job's submission.
+
+    The first entry need not be the submission: clients up to version 0.3.1 cut it off a long history.
+    """
+    return line.get("state") == SUBMITTED and not line.get("attempt") and "note" not in line
+
+
+def entries_from(history: list[dict[str, Any]], entry: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """This entry, with or without a user, and all later ones. Empty if the history does not have it."""
+    return list(dropwhile(lambda line: {**line, "user": ""} != {**entry, "user": ""}, history))
+
+
+def cut_history(history: list[dict[str, Any]], entries_max: int) -> list[dict[str, Any]]:
+    """Keep the last entries of a history, and also the first entry if it names the user who submitted the job."""
+    if len(history) > entries_max and "user" in history[0] and _is_submission(history[0]):
+        return [history[0], *history[-max(entries_max - 1, 1) :]]
+    return history[-entries_max:]
+
+
+def backdate(job: Job, ended_at: float) -> None:
+    """Set the time of the newest history entry, in place, to the time at which the work ended."""
+    job.history[-1]["when"] = round(ended_at, 3)
+
+
+def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: int, revision: Revision) -> Job:
+    """A queued job without options, in a third of the time that `Job(...)` takes."""
+    return _frozen(_Draft(job_id, payload, QUEUED, history=history, order=order, revision=revision), {})
+
+
+def size_bytes_max(job: Job) -> int:
+    """An upper bound for the size of the document and its index entries, which is faster to compute than `pack`."""
+    texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]
+    texts += job.tenant, job.priority_class
+    names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
+    letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
+    if job.directory or job.env or job.logs:
+        letters += len(job.directory) + len(str(job.env)) + len(str(job.logs))
+    # JSON takes up to six bytes for a character, and the JSON inside a label is escaped twice.
+    return 7 * letters + 16 * (len(texts) + len(names)) + KIB * (len(job.history) + 2)
+
+
+def time_in(seconds: float) -> float:
+    """The wall-clock time `seconds` from now, rounded as `Job.starts` is."""
+    return round(time() + seconds, 3)
+
+
+def machine_of(worker: str) -> str:
+    """The machine of a worker: its name, which is HOST:PID by default, without the `:NUMBER` at the end if any."""
+    host, colon, number = worker.rpartition(":")
+    return host if colon and number.isdigit() else worker
+
+
+def shortened(text: str, bytes_max: int) -> str:
+    """Escape control characters other than newlines and tabs, and cut the text to `bytes_max` bytes of UTF-8."""
+    data = "".join(map(_printable, text[:bytes_max])).encode()
+    if len(data) <= bytes_max and len(text) <= bytes_max:
+        return data.decode()
+    return data[: bytes_max - 3].decode(errors="ignore") + "..."
+
+
+def _printable(letter: str) -> str:
+    if letter.isprintable() or letter in "\n\t":
+        return letter
+    # A byte that is not UTF-8 is a lone surrogate in Python's text.
+    return f"\\x{ord(letter) - 0xDC00:02x}" if "\udc80" <= letter <= "\udcff" else repr(letter)[1:-1]
+
+
+def unpack_job(kv: KeyValue) -> Job:
+    """Decode a job's document. See `find_job` for the errors if the value is something else."""
+    document = json.loads(kv.value)
+    later: dict[str, Any] = {}
+    for label, names in LATER_FIELDS.items():
+        if label in document["labels"]:
+            found = json.loads(document["labels"].pop(label))
+            later.update((name, found[name]) for name in names if name in found)
+            if "cron" in found:
+                later["every"] = 0.0
+    # `%` and `*` also work on a text or a list, and a few bytes could then ask a member for gigabytes.
+    if isinstance(document["workers"], str) or (later and any(type(later.get(name)) in _REPEATABLE for name in _TIMES)):
+        raise TypeError("the workers and the times of a job are numbers")
+    if "max_failures" in later:
+        later["resources"].pop(COUNTS_FAILURES, None)
+    if not isinstance(document["labels"], dict):
+        raise TypeError("the labels of a job are a JSON object")
+    for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
+        if type(document[name]) is not str:
+            document[name] = as_text(document[name])
+    document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)
+    # A client of version 0.1 can have queued the job without clearing these fields, which it does not know.
+    if document["state"] != SUBMITTED:
+        later.update(starts=0.0, waits_for=[])
+    return _frozen(_Draft(**document, **later, revision=kv.mod_revision), {})
+
+
+def find_job(kv: KeyValue) -> Job | None:
+    """Decode a job's document, or return None if the key holds something else."""
+    try:
+        return unpack_job(kv)
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return None
+
+
+def as_labels(labels: Mapping[str, object] | None) -> dict[str, str]:
+    """Convert the names and values of labels to text, so that a number equals the text from the command line."""
+    return {as_text(name): as_text(value) for name, value in (labels or {}).items()}
+
+
+def check_id(job_id: str) -> None:
+    """Raise InvalidRequest unless the id is non-empty UTF-8 text without a slash."""
+    if not isinstance(job_id, str):
+        raise InvalidRequest(f"the id of a job must be text, not {job_id!r}")
+    if not job_id or "/" in job_id:
+        raise InvalidRequest("the id of a job must not be empty or contain /")
+    try:
+        job_id.encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest("the id of a job must be UTF-8") from None
+
+
+def as_id(name: bytes) -> str:
+    """Decode the part of a key that holds a job's id. Returns "" if it is not a valid id."""
+    try:
+        return "" if b"/" in name else name.decode()
+    except UnicodeDecodeError:
+        return ""
+
+
+def run_id(job: Job) -> str:
+    """The id of the latest run of a recurring job."""
+    return f"{job.id}.{job.runs}"
+
+
+def run_of(job: Job, who: str) -> Job:
+    """Build the next run of a recurring job. It inherits all fields except those of the schedule."""
+    if job.cron:
+        job = replace(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
+    made = replace(
+        job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
+    )
+    made = made.submitted(who)
+    if job.submitter:  # the run belongs to the same user, although the leader creates it
+        made.history[0]["user"] = job.submitter
+    return made.without_wait(who, "")
+
+
+def pack_running_entry(workers: int, run_limit: float) -> bytes:
+    """Encode a job's entry in the index of running jobs.
+
+    It has the number of workers that have not completed the job yet, and whether the job has a run limit.
+    """
+    return b"%d %d" % (workers, bool(run_limit))
+
+
+def unpack_running_entry(kv: KeyValue) -> tuple[int, bool]:
+    """The reverse of `pack_running_entry`. A value that is something else counts as 0 workers."""
+    workers, _, limited = kv.value.partition(b" ")
+    return int(workers) if workers.isdigit() else 0, limited == b"1"
+
+
+def queue_name(job: Job) -> bytes:
+    """The job's name in the index of queued jobs, which sorts by priority, then by the order of submission."""
+    return b"%010d/%020d/%s" % (PRIORITY_MAX - job.priority, job.order, job.id.encode())
+
+
+def queue_name_behind(name: bytes, jobs: int) -> bytes:
+    """The position in the index of queued jobs that lies `jobs` submissions behind `name`, at the same priority."""
+    priority, order, _ = name.split(b"/", 2)
+    return b"%s/%020d" % (priority, int(order) + jobs)
+
+
+def is_queue_name(name: bytes) -> bool:
+    """Whether a name belongs to the index of queued jobs. A semaphore of the same name shares its key prefix."""
+    return _QUEUE_NAME.match(name) is not None
+
+
+def id_of_queue_name(name: bytes) -> str:
+    return name.split(b"/", 2)[2].decode()
+
+
+def workers_of(entry: KeyValue) -> int:
+    """How many workers a queued job needs, according to its index entry.
+
+    Clients of version 0.1 leave the entry empty, so their jobs count as 1 even if they need several workers.
+    """
+    return int(entry.value or 1) % DEMAND
+
+
+def demand_of(entry: KeyValue) -> int:
+    """The number that stands for the resources of a queued job (see `demand`), according to its index entry."""
+    return int(entry.value or 1) // DEMAND
+
+
+def delay_name(job: Job) -> bytes:
+    """The job's name in the index of delayed jobs, which sorts by the approximate end of the delay."""
+    return b"%015d/%s" % (round(job.starts * 1000), job.id.encode())
+
+
+def id_of_delay_name(name: bytes) -> str:
+    """The job id in a name from the index of delayed jobs, or "" if it is not such a name."""
+    return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
+
+
+def is_excluded(job: Job, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None) -> bool:
+    """Whether the filter excludes the job."""
+    if (state is not None and job.state != state) or (owner is not None and job.owner != owner):
+        return True
+    return any(job.labels.get(name) != value for name, value in as_labels(labels).items())

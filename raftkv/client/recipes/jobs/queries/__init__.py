@@ -1,0 +1,1 @@
+"""Questions about a queue: why a job waits, how far a sweep is, what has changed, and what was used."""

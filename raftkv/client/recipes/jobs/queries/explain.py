@@ -1,0 +1,205 @@
+"""Explains in sentences why a job is not running, for `jobs.explain`, `raftkv job show` and the console."""
+
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs.model.job import (
+    CANCELLED,
+    FAILED,
+    QUEUED,
+    SUBMITTED,
+    SUCCEEDED,
+    TIMED_OUT,
+    Job,
+    queue_name,
+)
+from raftkv.client.recipes.jobs.model.resources import has_all
+from raftkv.client.recipes.jobs.placement.reason import why_not_placed
+from raftkv.client.recipes.jobs.storage import label_waits
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.upkeep.cron import why_waiting
+from raftkv.client.recipes.jobs.worker.drain import read_drained
+from raftkv.client.recipes.jobs.worker.registry import ELSEWHERE_S, Census, WorkerTable
+from raftkv.client.sansio.txn import Range
+
+NEEDED_READ: Final = 50
+NAMES_LISTED: Final = 10
+RUNNING_READ: Final = 1_000
+"""If more jobs are running, every claim counts as a busy worker, even one that still waits for other workers."""
+
+
+class Workers(NamedTuple):
+    """Counts of the workers of a queue that have the resources for one queued job."""
+
+    total: int
+    busy: int
+    """Workers that are running other jobs."""
+    joined: int
+    """Workers that have claimed this job, and wait for its remaining workers."""
+    elsewhere: int
+    """Workers that have claimed other jobs for several workers, and wait for those to start."""
+
+
+async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
+    """Explain why a job is not running, or return "" if it runs or has succeeded. `prefix` is that of its queue."""
+    table = JobTable(kv, prefix)
+    if job.state == QUEUED:
+        if await kv.get_kv(table.paused_key) is not None:
+            return "The queue is paused."
+        if job.has_run and (names := await _still_at_work(table, job)):
+            return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
+        drains = await read_drained(table)
+        if why := await why_not_placed(table, job, drains):
+            return why
+        others = WorkerTable(table, {})
+        census = await others.census(job.resources)
+        able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
+        if job.resources and not able:
+            return f"No worker has what it needs: {', '.join(map(_shown_resource, job.resources.items()))}."
+        drained = sorted({worker.machine for worker in able} & drains.keys())
+        able = [worker for worker in able if worker.machine not in drained]
+        aside = sorted({worker.machine for worker in able if worker.is_set_aside})
+        # The job is left to the other machines only if they have enough workers. Otherwise a machine that is set aside
+        # still runs it.
+        is_left = bool(aside) and sum(not worker.is_set_aside for worker in able) >= job.workers
+        workers = await _workers_for(table, job, census)
+        # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
+        if not is_left:
+            workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
+        is_one_left_out = is_left and any(worker.is_set_aside and not worker.jobs for worker in able)
+        (before,) = await read(kv, Range(prefix + b"q/", prefix + b"q/" + queue_name(job), count_only=True))
+        why = _why_queued(job, before.count, workers, "available " if is_one_left_out or drained else "")
+        if job.failed_on and await others.has_other(job, job.failed_on[-1]):
+            why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
+        if is_left:
+            why += f" Set aside, because jobs have failed there and then succeeded elsewhere: {', '.join(aside)}."
+        if drained:
+            more = f" and {len(drained) - NAMES_LISTED} more" if len(drained) > NAMES_LISTED else ""
+            why += f" Drained: {', '.join(drained[:NAMES_LISTED])}{more}."
+        return why
+    if job.follows_cron:
+        return await why_waiting(table, job)
+    if entry := next(filter(label_waits.is_label_entry, job.waits_for), None):
+        return await _why_needing_labels(table, job, entry)
+    if job.state == SUBMITTED and job.waits_for:
+        return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
+    if job.state == SUBMITTED:
+        return _why_submitted(job)
+    return _why_ended(job)
+
+
+def _shown_resource(resource: tuple[str, object]) -> str:
+    """Format a resource, and point out a text that looks like a number, because it matches no number."""
+    name, value = resource
+    is_mistakable = isinstance(value, str) and value.replace(".", "", 1).isdigit()
+    return f"{name}={value!r} (a text, not a number)" if is_mistakable else f"{name}={value}"
+
+
+async def _still_at_work(table: JobTable, job: Job) -> list[str]:
+    """The names of the workers that have lost their claims on a job, but have not stopped working on it yet."""
+    at_work = await table.at_work(job.id)
+    tokens = {claim.create_revision for claim in await table.claims(job.id)}
+    return sorted({entry.value.decode(errors="replace") for entry in at_work if entry.create_revision not in tokens})
+
+
+async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:
+    (running,) = await read(table.kv, page(table.prefix + b"r/", limit=RUNNING_READ, keys_only=True))
+    keys = {entry.key for entry in running.kvs}
+    others = [job_id for job_id in census.claims if job_id != job.id]
+    busy = sum(running.more or table.running_key(job_id) in keys for job_id in others)
+    return Workers(census.total, busy, len(census.claims) - len(others), len(others) - busy)
+
+
+def _why_queued(job: Job, before: int, workers: Workers, available: str = "") -> str:
+    """Explain the wait of a queued job that has `before` jobs ahead of it.
+
+    `available` is put before the word "worker" if there are further workers, which are set aside or drained.
+    """
+    which = " with its resources" if job.resources else ""
+    place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
+    if not workers.total and job.resources:
+        return f"{place}, but no {available}worker with its resources asks for a job."
+    if not workers.total:
+        return f"{place}, but this queue has no {available}worker."
+    if workers.total < job.workers:
+        return f"{place}, but it needs {job.workers} workers at once, and there {_are(workers.total)}."
+    if workers.joined:
+        return (
+            f"{place}: {workers.joined} of its {job.workers} workers {_have(workers.joined)} come, "
+            "and it waits for the others."
+        )
+    if workers.busy >= workers.total:
+        return (
+            f"{place}, and all {workers.total} {available}workers{which} are busy."
+            if workers.total > 1
+            else f"{place}, and the only {available}worker{which} is busy."
+        )
+    if workers.busy + workers.elsewhere >= workers.total:
+        return f"{place}, and all {available}workers{which} are busy or wait for others in a job for several."
+    return f"{place}."
+
+
+def _are(count: int) -> str:
+    return "is 1" if count == 1 else f"are {count}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_LISTED
+    return ", ".join(names) if more <= 1 else f"{', '.join(names[:NAMES_LISTED])} and {more} other jobs"
+
+
+def _have(count: int) -> str:
+    return "has" if count == 1 else "have"
+
+
+def _why_ended(job: Job) -> str:
+    if job.state == CANCELLED:
+        note = job.history[-1].get("note", "") if job.history else ""
+        return f"It was cancelled, because {note}." if note else "It was cancelled."
+    if job.state == TIMED_OUT:
+        return f"Its last attempt took longer than {job.run_limit:g} s."
+    if job.state == FAILED and job.dead:
+        return (
+            f"All {job.attempts_max} attempts have failed." if job.attempts_max > 1 else "Its only attempt has failed."
+        )
+    if job.state == FAILED and job.unmet:
+        return f"{job.error[:1].upper()}{job.error[1:]}."
+    return "It has failed, and is not tried again." if job.state == FAILED else ""
+
+
+def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
+    """Explain a wait for dependencies. `needed` has the first jobs of `waits_for`, with None for a removed one."""
+    ends: dict[str, list[str]] = {"succeeded": [], "ended": []}
+    needs = set(job.needs)
+    for name in job.waits_for:
+        ends["succeeded" if name in needs else "ended"].append(name)
+    what = [f"{_listed(names)} {_have(len(names))} {end}" for end, names in ends.items() if names]
+    why = f"It waits until {' and '.join(what)}."
+    for name, other in zip(job.waits_for, needed, strict=False):
+        if other is None:
+            return f"{why} But {name} was removed."
+        if other.has_ended and other.state != SUCCEEDED and name in needs:
+            return f"{why} But {name} is {other.state}."
+    return why
+
+
+async def _why_needing_labels(table: JobTable, job: Job, entry: str) -> str:
+    wait = label_waits.wait_of(job, entry)
+    ids = await label_waits.awaited_ids(table, wait)
+    names, end = entry.removeprefix(label_waits.LABEL), "succeeded" if wait.needs_success else "ended"
+    why = f"It waits until the jobs with {names} have {end}: {len(ids)} {'is' if len(ids) == 1 else 'are'} left."
+    for name, state in (await table.states(ids[:NEEDED_READ])).items():
+        if wait.needs_success and state in (FAILED, CANCELLED, TIMED_OUT):
+            return f"{why} But {name} is {state}."
+    return why
+
+
+def _why_submitted(job: Job) -> str:
+    if job.every:
+        return "It does not run itself: a new job is made of it each time its interval has passed."
+    if job.starts:
+        who = "Its last attempt failed, and the next one" if job.attempt else "It"
+        return f"{who} starts in {max(0, round(job.starts - time()))} s."
+    return "It is on hold until somebody unblocks it."

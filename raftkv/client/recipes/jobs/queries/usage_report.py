@@ -1,0 +1,66 @@
+"""The usage of several queues, as `raftkv usage` and the console show it."""
+
+import math
+from collections import defaultdict
+from datetime import date
+from typing import Any, Final, Iterable, Mapping, Sequence
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs.storage.usage import TABLE, in_steps, read_usage, summed
+from raftkv.client.recipes.queue_search import find_prefixes
+from raftkv.client.sansio.txn import Get
+
+FIRST_RESOURCES: Final = ("gpu", "cpu")
+"""Resources are listed in this order, and then by name. Tenants are ranked by the first one."""
+
+
+async def queues_with_usage(kv: ClientOperations) -> list[bytes]:
+    """The prefixes of the queues that have recorded any usage, and that the user may read."""
+    return await find_prefixes(kv, TABLE)
+
+
+async def is_known_queue(kv: ClientOperations, prefix: bytes) -> bool:
+    """Whether a queue exists at the prefix: it has an order counter, a wake-up key, or at least usage records."""
+    sums = page(prefix + TABLE, limit=1, keys_only=True)
+    return any(found.kvs for found in await read(kv, Get(prefix + b"n"), Get(prefix + WAKE_UP_KEY), sums))
+
+
+async def report(
+    kv: ClientOperations, prefixes: Iterable[bytes], since: date, until: date | None = None, resource: str = ""
+) -> dict[str, Any]:
+    """Add up the usage of these queues, only that of `resource` if one is given.
+
+    The result is a JSON object with the `resources`, the ranking of the `tenants`, and the rows of the `days`.
+    """
+    rows = await summed(kv, [row for prefix in prefixes for row in await read_usage(kv, prefix, since, until)])
+    by_tenant: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    by_day: dict[tuple[date, str], dict[str, float]] = defaultdict(dict)
+    async for row in in_steps(kv, rows):
+        if resource in ("", row.resource):
+            by_tenant[row.tenant][row.resource].append(row.seconds)
+            by_day[row.day, row.tenant][row.resource] = row.seconds
+    names = {name for own in by_tenant.values() for name in own}
+    resources = [name for name in FIRST_RESOURCES if name in names] + sorted(names.difference(FIRST_RESOURCES))
+    places = {name: place for place, name in enumerate(resources)}
+    totals = {tenant: _totals(own) async for tenant, own in in_steps(kv, by_tenant.items())}
+    ranking = sorted(totals, key=lambda tenant: (_rank(totals[tenant], places), tenant))
+    return {
+        "since": since.isoformat(),
+        "resources": resources,
+        "tenants": [{"tenant": tenant, "seconds": totals[tenant]} for tenant in ranking],
+        "days": [
+            {"day": day.isoformat(), "tenant": tenant, "seconds": seconds}
+            async for (day, tenant), seconds in in_steps(kv, by_day.items())
+        ],
+    }
+
+
+def _totals(parts: Mapping[str, Sequence[float]]) -> dict[str, float]:
+    return {resource: round(math.fsum(seconds), 6) for resource, seconds in parts.items()}
+
+
+def _rank(totals: Mapping[str, float], places: Mapping[str, int]) -> list[tuple[int, float]]:
+    """Sorts a tenant by its use of the first resource, then of the next. Unused resources get no item."""
+    return [*sorted((places[name], -seconds) for name, seconds in totals.items() if seconds), (len(places), 0.0)]

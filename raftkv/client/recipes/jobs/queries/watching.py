@@ -1,0 +1,187 @@
+"""Watching jobs: the changes of one job or of all jobs, and waiting for a job to end.
+
+Each function reads the jobs, and then watches from the revision of that read. It cannot start at the job's last change,
+because that revision may be compacted. If the history is compacted during an outage, it reads again.
+"""
+
+import json
+from typing import AsyncIterator, Awaitable, Callable, Mapping
+
+from raftkv.client.recipes.base.outages import pause_or_raise
+from raftkv.client.recipes.base.paging import page, pages, ranges_of
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job
+from raftkv.client.recipes.jobs.queries.summary import Progress
+from raftkv.client.recipes.jobs.storage.label_waits import is_label_entry
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.sansio.txn import Get
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, JobNotFound, JobState, RaftKVError
+
+
+async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
+    """Yield each job that changes from now on. If changes were compacted meanwhile, yield each changed job once."""
+    prefix, deadline = table.prefix + b"j/", Deadline(None)
+    seen: Revision = 0
+    has_gap = False
+    while True:
+        try:
+            if has_gap or not seen:
+                now = (await table.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
+                if has_gap:
+                    async for documents in pages(table.kv, prefix, revision=now):
+                        for document in documents:
+                            if document.mod_revision > seen and (job := table.job_of(document)) is not None:
+                                yield job
+                seen, has_gap = now, False
+            async with table.kv.watch(prefix=prefix, start_revision=seen + 1, only="put") as watch:
+                async for event in watch:
+                    seen = event.revision  # a watch delivers a revision in full or not at all
+                    if (job := table.job_of(event.kv)) is not None:
+                        yield job
+            return  # the client was closed
+        except Compacted:
+            has_gap = True
+        except RaftKVError as error:
+            await pause_or_raise(table.kv, deadline, "changes of jobs", error)
+
+
+async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
+    """Yield the job now and after each change, until it ends or is removed. Raises JobNotFound if it does not exist."""
+    deadline = Deadline(None)
+    seen: Revision = 0
+    while True:
+        try:
+            job, revision = await _read(table, job_id)
+            if job.revision > seen:
+                seen = job.revision
+                yield job
+            if job.has_ended:
+                return
+            async with table.kv.watch(table.job_key(job_id), start_revision=revision + 1) as watch:
+                async for event in watch:
+                    if (changed := table.job_of(event.kv)) is None:
+                        return
+                    seen = changed.revision
+                    yield changed
+                    if changed.has_ended:
+                        return
+            return  # the client was closed
+        except JobNotFound:
+            if not seen:
+                raise
+            return
+        except Compacted:
+            continue
+        except RaftKVError as error:
+            await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
+
+
+async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]]) -> Job:
+    """Implements `wait` of the queue. `reap` runs the upkeep of the queue."""
+    deadline = Deadline(None)
+    while True:
+        try:
+            job, revision = await _read(table, job_id)
+            if job.has_ended:
+                return job
+            known = await _with_dependencies(table, job, revision)
+            _check_can_start(job, known)
+            if any(is_label_entry(other) for each in known.values() for other in each.waits_for):
+                return await _wait_behind_labels(table, job_id)
+            if any(other not in known for each in known.values() for other in each.waits_for):
+                await reap()  # a dependency was removed, and its waiter was not notified
+            if (ended := await _follow(table, job_id, known, revision)) is not None:
+                return ended
+        except Compacted:
+            continue
+        except RaftKVError as error:
+            await pause_or_raise(table.kv, deadline, f"job {job_id}", error)
+
+
+async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
+    """Like `wait_for_end`, for a job that waits by label, possibly for too many jobs to read them one by one."""
+    seen: dict[str, Job] = {}
+
+    def is_chosen(job: Job) -> bool:
+        if job.id == job_id:
+            seen[job_id] = job
+        return job.id == job_id
+
+    progress = Progress(table, is_chosen, json.dumps(job_id).encode() if job_id.isascii() else b"")
+    await progress.wait(lambda: None)
+    if job_id in seen and seen[job_id].has_ended:
+        return seen[job_id]
+    if job_id not in progress.causes:
+        raise JobNotFound(f"job {job_id!r} was removed")
+    needed, state = progress.causes[job_id]
+    raise JobState(
+        f"job {job_id} waits for {needed}, which is {state}", details={"state": seen[job_id].state, "needed": needed}
+    )
+
+
+async def _read(table: JobTable, job_id: str) -> tuple[Job, Revision]:
+    """Return the job and the revision of the read.
+
+    Raises JobNotFound, or InvalidRequest if the job's key holds something else.
+    """
+    while True:
+        done = await table.kv.txn().then(Get(table.job_key(job_id))).commit()
+        if (job := table.job_in(ranges_of(done)[0])) is not None:
+            return job, done.revision
+        await table.get(job_id)  # raises the error, unless the job was submitted just now
+
+
+async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> dict[str, Job]:
+    """Return the job and all its direct and indirect unfinished dependencies, by id. Each job is read once."""
+    known, level = {job.id: job}, [job]
+    while ids := sorted({other for each in level for other in each.waits_for if other not in known}):
+        level = [found for found in await table.find_all(ids, revision) if found is not None]
+        known.update((found.id, found) for found in level)
+    return known
+
+
+async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision: Revision) -> Job | None:
+    """Keep `known` up to date until the job has ended, and return the job.
+
+    Returns None if the jobs have to be read again.
+    """
+    ids = {table.job_key(each): each for each in known}
+    # One watch serves any number of dependencies. The changes of the other jobs in its range are not decoded.
+    async with table.kv.watch(min(ids), max(ids) + b"\0", start_revision=revision + 1) as watch:
+        async for batch in watch.batches():
+            has_failure = False
+            for event in batch.events:
+                if event.key not in ids:
+                    continue
+                before, job = known[ids[event.key]], table.job_of(event.kv)
+                if job is None and before.has_ended:
+                    continue  # the job has expired or was removed, but its final state is known
+                if job is None or not {*job.waits_for} <= {*before.waits_for}:
+                    return None  # the job was deleted, or has more dependencies after a retry
+                known[job.id] = job
+                has_failure |= job.has_ended and job.state != SUCCEEDED
+            job = known[job_id]
+            if job.has_ended:
+                return job
+            if has_failure:
+                _check_can_start(job, known)
+            if len(ids) > 1 and not job.waits_for:
+                return None  # from now on, a watch of the job's own key is enough
+    return None
+
+
+def _check_can_start(job: Job, known: Mapping[str, Job]) -> None:
+    """Raise JobState if the job, or one of its dependencies, needs a job that has ended without success."""
+    waiting, visited = [job], {job.id}
+    for each in waiting:
+        needs = set(each.needs)
+        for other in (known[other] for other in each.waits_for if other in known):
+            if other.id in needs and other.has_ended and other.state != SUCCEEDED:
+                raise JobState(
+                    f"job {each.id} waits for {other.id}, which is {other.state}",
+                    details={"state": job.state, "needed": other.id},
+                )
+            if other.id not in visited:
+                visited.add(other.id)
+                waiting.append(other)

@@ -1,0 +1,131 @@
+"""The keys of a job queue, all below `NAME/`: their names, and how they are decoded.
+
+| key | is |
+|---|---|
+| `j/ID` | the job's document. After a job with `keep` has ended, it is on a lease that expires after that time |
+| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
+| `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
+| `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
+| `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
+| `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
+| `p/ID`, `h/ID` | `h/ID`: the running job has a progress limit. `p/ID`: the limit has not passed. Progress reports renew the lease of `p/ID` |
+| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until that time. TIME only sorts the keys |
+| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
+| `w/NEEDED/ID` | job ID waits for job NEEDED to succeed, or only to end if the value is `end` |
+| `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
+| `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see needs_index.py and kinds.py |
+| `raftkv.awaited/`, `raftkv.followed/`, `raftkv.failed/`, `raftkv.sweeps/` | the jobs that a job waits for by label (label_waits.py), the failed jobs of a sweep (sweep_failures.py), and what the upkeep has to check for both |
+| `n` | the last order number that was given to a job |
+| `paused` | the queue is paused, so no job starts |
+| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep/settling.py, leases.py and worker/registry.py |
+| `back/`, `counted/` | see worker/registry.py and worker/failing_machines.py |
+| `raftkv.usage/` | what the attempts have used, by day and tenant: see usage.py |
+| `raftkv.cron/` | the jobs with `cron`, and when they are checked next: see upkeep/cron.py |
+| `raftkv.drained/MACHINE` | the machine starts no job of this queue: see worker/drain.py |
+| `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see placement/records.py |
+
+Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
+version 0.3.0 neither write nor read `u`: they delay no later attempt, and do not wait for a previous worker.
+"""  # noqa: E501 (a row of a table cannot be wrapped)
+
+import re
+from typing import Final, Iterable
+
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Compare
+from raftkv.wire.commands import COMPARE_CREATE, COMPARE_MOD, EQUAL, prefix_range_end
+
+CRON_ENTRY: Final = b"raftkv cron job"
+CRON_LEASE_S: Final = 365 * 86_400.0
+
+_CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
+
+
+class JobKeys:
+    """Builds and decodes the keys of one queue."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefix = prefix
+        self.paused_key = prefix + b"paused"
+
+    def job_key(self, job_id: str) -> bytes:
+        return self.prefix + b"j/" + job_id.encode()
+
+    def running_key(self, job_id: str) -> bytes:
+        return self.prefix + b"r/" + job_id.encode()
+
+    def timer_key(self, job_id: str) -> bytes:
+        return self.prefix + b"t/" + job_id.encode()
+
+    def progress_key(self, job_id: str) -> bytes:
+        return self.prefix + b"p/" + job_id.encode()
+
+    def delay_key(self, job_id: str) -> bytes:
+        return self.prefix + b"d/" + job_id.encode()
+
+    def cron_key(self, name: str) -> bytes:
+        return self.prefix + b"raftkv.cron/" + name.encode()
+
+    def drained_key(self, machine: str) -> bytes:
+        return self.prefix + b"raftkv.drained/" + machine.encode()
+
+    def claims_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"c/" + job_id.encode() + b"/"
+
+    def at_work_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"u/" + job_id.encode() + b"/raftkv."
+
+    def at_work_key(self, job_id: str, claim_key: bytes) -> bytes:
+        return self.at_work_prefix(job_id) + claim_key.rpartition(b"/")[2]
+
+    def need_prefix(self, needed: str) -> bytes:
+        return self.prefix + b"w/" + needed.encode() + b"/"
+
+    # Decoding. Other programs and other queues can have keys in these tables too. So a key that was found by reading a
+    # table may be changed only if it decodes as a key of this queue.
+
+    def job_of(self, document: KeyValue) -> Job | None:
+        """Decode a document.
+
+        Returns None if the key holds something else, such as a job of a queue nested in this one.
+        """
+        job = job_model.find_job(document)
+        if job is None or not document.key.startswith(self.prefix + b"j/"):
+            return None
+        return job if job.id == job_model.as_id(document.key[len(self.prefix) + 2 :]) != "" else None
+
+    def job_in(self, documents: RangeResult) -> Job | None:
+        """Like `job_of`, for the result of a read of one key."""
+        return self.job_of(documents.kvs[0]) if documents.kvs else None
+
+    def _is_claim(self, entry: KeyValue) -> bool:
+        """Whether a key of the table `c/` is a claim. A claim is named after the lease that it is attached to."""
+        name = _CLAIM_NAME.fullmatch(entry.key, len(self.prefix) + 2)
+        return name is not None and entry.lease != 0 and name[1] == b"%x" % entry.lease
+
+    def claims_among(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
+        """The claims among keys of the table `c/`, oldest first."""
+        return sorted(filter(self._is_claim, entries), key=lambda kv: kv.create_revision)
+
+    def wait_of(self, entry: KeyValue) -> tuple[str, str] | None:
+        """The ids of the dependency and of the waiting job in a key of the table `w/`. None for any other key."""
+        needed, _, waiting = entry.key[len(self.prefix) + 2 :].partition(b"/")
+        ids = job_model.as_id(needed), job_model.as_id(waiting)
+        return ids if all(ids) and not entry.lease else None
+
+    # Conditions.
+
+    def is_nobody_at_work(self, job_id: str) -> Compare:
+        return has_no_keys(self.at_work_prefix(job_id))
+
+    def is_not_needed(self, job_id: str) -> Compare:
+        return has_no_keys(self.need_prefix(job_id))
+
+    def unchanged(self, job: Job) -> Compare:
+        return Compare([EQUAL, COMPARE_MOD, self.job_key(job.id), job.revision, b""])
+
+
+def has_no_keys(prefix: bytes) -> Compare:
+    return Compare([EQUAL, COMPARE_CREATE, prefix, 0, prefix_range_end(prefix)])

@@ -1,0 +1,357 @@
+"""Finds the first queued jobs of each kind of resources, without reading all the jobs ahead of them.
+
+A lookup has three steps. First it advances the checkpoint (needs_index.py) over the jobs that were queued since. Then
+it reads the checkpoint's spans of `q/`, which hold the jobs without resources. Last it reads the index, kind by kind.
+
+Along the way it adds the index entries that older clients have left out, deletes stale entries, and shortens the spans.
+It stores the checkpoint if that saves other workers enough work, so each job is scanned about once and not once per
+worker. A lookup is also correct if nothing can be written, as in a cluster over its quota.
+"""
+
+from contextlib import suppress
+from itertools import groupby
+from typing import Any, Callable, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import QUEUED, Job, demand_of
+from raftkv.client.recipes.jobs.model.resources import DEMAND, NO_RESOURCES, has_all
+from raftkv.client.recipes.jobs.storage import needs_index
+from raftkv.client.recipes.jobs.storage.needs_index import Checkpoint, Span, joined, kind_prefix, name_at, position_of
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.requests import range_
+from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, missing
+from raftkv.common.units import Revision
+from raftkv.errors import NoSpace, PermissionDenied, RaftKVError
+from raftkv.wire.commands import prefix_range_end
+
+OPERATIONS_AT_ONCE: Final = 100
+KINDS_READ: Final = 16
+"""How many entries one step of the search for kinds reads. A step finds several kinds if they have few jobs."""
+SPAN_READ: Final = 32
+CHECKPOINT_KEYS: Final = 32
+CHECKPOINT_REVISIONS: Final = 500
+"""A checkpoint is stored if it saves reading CHECKPOINT_KEYS keys, or saves searching this many revisions."""
+REQUEST_KEYS: Final = 4
+"""A request that finds nothing is taken to cost as much as a read of this many keys."""
+SUBMITS_PER_CHECKPOINT: Final = 127
+"""A job with resources advances the checkpoint if its order number is a multiple of this.
+
+It is a prime, so that such jobs hit its multiples even if they alternate with jobs without resources.
+"""
+
+
+class Kind(NamedTuple):
+    """The queued jobs that ask for the same resources."""
+
+    resources: Mapping[str, Any]
+    first: KeyValue
+    """The entry in `q/` of the first job of this kind."""
+
+
+class _WorkingCheckpoint:
+    """The mutable checkpoint of one lookup. Tasks and threads share only the finished `Checkpoint`."""
+
+    def __init__(self, checkpoint: Checkpoint) -> None:
+        self.revision = checkpoint.revision
+        self.spans = list(checkpoint.spans)
+        self.keys_saved = 0
+        """How many keys another reader need not read if it gets this checkpoint."""
+
+
+class QueuedKinds:
+    """Reads the queued jobs of one queue by their resources. Tasks and threads can share it."""
+
+    def __init__(self, table: JobTable) -> None:
+        self._table = table
+        self._queue = table.prefix + b"q/"
+        self._checkpoint_key = table.prefix + needs_index.CHECKPOINT_KEY
+        self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
+        """The resources that jobs need, by the `demand_of` their entries."""
+        self._known: tuple[Revision, Checkpoint] = (0, Checkpoint())
+        """The mod revision of the stored checkpoint, and that checkpoint as this client has advanced it since."""
+
+    async def first_of_each(self) -> list[Kind]:
+        """Return each kind of resources with its first queued job, in the order of the queue.
+
+        The jobs without resources form a kind too. A job that an older client has queued behind hundreds of jobs
+        without resources may be seen only after those.
+        """
+        return (await self.first_for({}, 1))[1]
+
+    async def first_for(
+        self, resources: Mapping[str, Any], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
+    ) -> tuple[list[KeyValue], list[Kind]]:
+        """Return the entries in `q/` of the first jobs that a worker with `resources` can run, and `first_of_each`.
+
+        At most `limit` entries are returned, and the list is empty only if there is no such job. `is_wanted` filters
+        the entries, and may rely only on their key and value. A job that is queued during the call may be missed.
+        """
+
+        def is_able(entry: KeyValue) -> bool:
+            return (needed := self.resources_of(entry)) is not None and has_all(resources, needed)
+
+        def is_match(entry: KeyValue) -> bool:
+            return is_able(entry) and is_wanted(entry)
+
+        stored, progress = await self._advance()
+        unindexed = await self._read_spans(progress, limit, is_match)
+        await self._save_checkpoint(stored, progress)
+
+        heads = [found[0] for found in (await self._read_index(await self._indexed_demands(), 1)).values() if found]
+        await self.learn(heads)
+        # An entry whose job is damaged must not hide its kind.
+        for found in (await self._read_index({*map(demand_of, heads)} - {*self._demands}, KINDS_READ)).values():
+            await self.learn(found)
+        able = [demand_of(head) for head in heads if is_able(head)]
+        # The kinds share the limit. If a kind has used up its share, the merged order is known only up to its last
+        # entry.
+        share = -(-limit // max(len(able), 1))
+        indexed = (await self._read_index(able, share, is_match)).values()
+        known_to = min((found[-1].key for found in indexed if len(found) >= share), default=None)
+        entries = {kv.key: kv for found in (filter(is_match, unindexed), *indexed) for kv in found}
+        first = [entries[key] for key in sorted(entries) if known_to is None or key <= known_to]
+        return first[:limit], self._kinds_among([*unindexed, *heads])
+
+    async def on_submitted(self, jobs: Iterable[Job]) -> None:
+        """Advance the checkpoint after some of the submits.
+
+        Otherwise the first worker would have to scan a whole sweep.
+        """
+        due = [job for job in jobs if job.resources and job.state == QUEUED and job.order % SUBMITS_PER_CHECKPOINT == 0]
+        if due:
+            with suppress(RaftKVError):  # the jobs are submitted, and workers find them without a checkpoint
+                await self._save_checkpoint(*await self._advance())
+                # This read deletes stale entries. Older workers leave them behind, and there may be no newer worker.
+                await self._read_index({job.index_workers // DEMAND for job in due}, 1)
+
+    # The resources that jobs need.
+
+    def entries_among(self, keys: Iterable[KeyValue]) -> list[KeyValue]:
+        """Filter keys of the table `q/` down to queue entries. Other recipes of the same name can have keys there."""
+        start = len(self._queue)
+        return [kv for kv in keys if job_model.is_queue_name(kv.key[start:]) and (not kv.value or kv.value.isdigit())]
+
+    async def learn(self, entries: Iterable[KeyValue]) -> None:
+        """Read one job of each unknown kind among these entries of `q/`, so that `resources_of` knows the kind."""
+        unknown = {demand: entry for entry in entries if (demand := demand_of(entry)) not in self._demands}
+        jobs = await self._table.find_all([job_model.id_of_queue_name(self._name(kv)) for kv in unknown.values()])
+        self._demands.update((job.index_workers // DEMAND, job.resources) for job in jobs if job)
+
+    def resources_of(self, entry: KeyValue) -> Mapping[str, Any] | None:
+        """The resources that the job of an entry needs. None if `learn` has found no job of its kind."""
+        return self._demands.get(demand_of(entry))
+
+    def _kinds_among(self, entries: Iterable[KeyValue]) -> list[Kind]:
+        kinds: dict[int, Kind] = {}
+        for entry in sorted(entries):
+            if (resources := self.resources_of(entry)) is not None:
+                kinds.setdefault(demand_of(entry) if resources else 0, Kind(resources, entry))
+        return list(kinds.values())
+
+    def _name(self, entry: KeyValue) -> bytes:
+        return entry.key[len(self._queue) :]
+
+    # The jobs without an entry in the index.
+
+    async def _advance(self) -> tuple[KeyValue | None, _WorkingCheckpoint]:
+        """Return the stored checkpoint's key-value, and a checkpoint that is advanced to the current revision."""
+        prefix = self._table.prefix
+        reads = map(Get, (self._checkpoint_key, prefix + WAKE_UP_KEY, prefix + b"n"))
+        done = await self._table.kv.txn().then(*reads).commit()
+        stored, wake_up, counter = (found.kvs[0] if found.kvs else None for found in ranges_of(done))
+        seen, checkpoint = self._known
+        if seen != (stored.mod_revision if stored else 0):
+            checkpoint = (stored and needs_index.unpack_checkpoint(stored)) or Checkpoint()
+        progress = _WorkingCheckpoint(checkpoint)
+        # Each client that queues a job writes the wake-up key. If that key is unchanged, no job was queued.
+        if wake_up is None or wake_up.mod_revision > checkpoint.revision:
+            is_number = counter is not None and counter.value.isdigit() and len(counter.value) < 20
+            await self._add_new(progress, int(counter.value) if counter and is_number else 0)
+        progress.revision = done.revision
+        return stored, progress
+
+    async def _add_new(self, progress: _WorkingCheckpoint, last_order: int) -> None:
+        """Add spans for the jobs that were queued since the checkpoint and have no entry in the index."""
+        start, end = self._queue, prefix_range_end(self._queue)
+        since = progress.revision and progress.revision + 1
+        while True:
+            new = Operation(range_(start, end, limit=PAGE_KEYS, counted=False, min_mod=since))
+            (found,) = await read(self._table.kv, new)
+            entries = self.entries_among(found.kvs)
+            unindexed = await self._without_index(entries)
+            progress.spans += map(self._span_of, unindexed)
+            progress.keys_saved += len(found.kvs) or REQUEST_KEYS
+            if not found.more:
+                break
+            start = after(found.kvs[-1])
+            if 2 * len(unindexed) > len(entries):
+                # Most of this page is not indexed, and a million more such jobs may follow. So the rest of this
+                # priority becomes one span, which is read only as far as a lookup needs it.
+                last = position_of(self._name(entries[-1]))
+                rest = Span(last, max(needs_index.with_order(last, last_order), last) + 1)
+                progress.spans.append(rest)
+                start = max(start, self._queue + name_at(rest.end))
+        progress.spans = joined(progress.spans)
+
+    async def _read_spans(
+        self, progress: _WorkingCheckpoint, limit: int, is_match: Callable[[KeyValue], bool]
+    ) -> list[KeyValue]:
+        """Read the queue entries that are not indexed, until `limit` of them match.
+
+        The parts of the spans that were read shrink to the entries that were found.
+        """
+        unindexed: list[KeyValue] = []
+        left, start, size = progress.spans[::-1], b"", SPAN_READ
+        while left and limit > 0:
+            span = left.pop()
+            keys = start or self._queue + name_at(span.start), self._queue + name_at(span.end)
+            (found,) = await read(self._table.kv, Range(*keys, limit=size, counted=False))
+            entries = self.entries_among(found.kvs)
+            kept = await self._without_index(entries)
+            await self.learn(kept)
+            unindexed += kept
+            limit -= sum(map(is_match, kept))
+            progress.keys_saved += len(entries) - len(kept) if entries else REQUEST_KEYS
+            start = b""
+            if found.more:
+                left.append(Span(position_of(self._name(entries[-1])), span.end) if entries else span)
+                start, size = after(found.kvs[-1]), min(4 * size, PAGE_KEYS)
+        progress.spans = joined([*map(self._span_of, unindexed), *left])
+        return unindexed
+
+    def _span_of(self, entry: KeyValue) -> Span:
+        position = position_of(self._name(entry))
+        return Span(position, position + 1)
+
+    async def _without_index(self, entries: Sequence[KeyValue]) -> list[KeyValue]:
+        """Add the missing index entries for these queue entries.
+
+        Returns the queue entries that are still not indexed: those without resources, and those whose index entry was
+        not written.
+        """
+        prefix = self._table.prefix
+        needing = {kind_prefix(prefix, demand_of(kv)) + self._name(kv): kv for kv in entries if _has_resources(kv)}
+        kinds = [list(keys) for _, keys in groupby(sorted(needing), lambda key: demand_of(needing[key]))]
+        # Entries of older jobs can lie between these keys. If the limit cuts an entry off, it is merely written again.
+        reads = [Range(keys[0], keys[-1] + b"\0", limit=2 * len(keys), counted=False) for keys in kinds]
+        found = (kv for each in await self._read_all(reads) for kv in each.kvs)
+        indexed = {kv.key for kv in found if needs_index.queue_entry_of(prefix, kv) is not None}
+        lacking = [kv for key, kv in needing.items() if key not in indexed]
+        is_written = not lacking or await self._add_entries(lacking)
+        return sorted([*(kv for kv in entries if not _has_resources(kv)), *([] if is_written else lacking)])
+
+    async def _add_entries(self, lacking: Sequence[KeyValue]) -> bool:
+        """Write the index entries for these entries of `q/`.
+
+        Returns False if the cluster refuses the write, or if another client is writing them.
+        """
+        prefix, head = self._table.prefix, lacking[0]
+        first, *rest = (needs_index.entry_put(prefix, self._name(kv), int(kv.value)) for kv in lacking)
+        # Hundreds of workers may find the same jobs at once. Only the one that writes the first entry sends the rest.
+        is_first = missing(kind_prefix(prefix, demand_of(head)) + self._name(head))
+        try:
+            done = await self._table.kv.txn().if_(is_first).then(first).commit()
+        except (NoSpace, PermissionDenied):
+            return False
+        return done.succeeded and await self._write(rest)
+
+    async def _save_checkpoint(self, stored: KeyValue | None, progress: _WorkingCheckpoint) -> None:
+        """Remember the checkpoint, and store it if that is worth a write."""
+        checkpoint, seen = Checkpoint(progress.revision, progress.spans), stored.mod_revision if stored else 0
+        self._known = seen, checkpoint
+        last = Checkpoint() if stored is None else needs_index.unpack_checkpoint(stored)
+        if last is None:  # another program uses this key
+            return
+        is_old = progress.keys_saved > 0 and checkpoint.revision - last.revision > CHECKPOINT_REVISIONS
+        if is_old or progress.keys_saved >= CHECKPOINT_KEYS:
+            txn, key, value = self._table.kv.txn, self._checkpoint_key, checkpoint.pack()
+            # If several clients store a checkpoint at the same time, the checkpoint with the latest revision wins.
+            if_older = txn().if_(Value(key) > Checkpoint().pack(), Value(key) < value).then(Put(key, value))
+            await self._write([txn().if_(ModRevision(key) == seen).then(Put(key, value)).else_(if_older)])
+
+    # The index.
+
+    async def _indexed_demands(self) -> list[int]:
+        """The demands of the kinds that have index entries.
+
+        Each read skips to the end of the last kind that was seen.
+        """
+        prefix, start = self._table.prefix, b""
+        demands: dict[int, None] = {}
+        while True:
+            (found,) = await read(self._table.kv, page(prefix + needs_index.ENTRIES, start=start, limit=KINDS_READ))
+            seen = [demand_of(entry) for kv in found.kvs if (entry := needs_index.queue_entry_of(prefix, kv))]
+            demands.update(dict.fromkeys(seen))
+            if not found.more:
+                return list(demands)
+            start = max(after(found.kvs[-1]), prefix_range_end(kind_prefix(prefix, seen[-1])) if seen else b"")
+
+    async def _read_index(
+        self, demands: Iterable[int], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
+    ) -> dict[int, list[KeyValue]]:
+        """Read the entries in `q/` of each kind's first wanted jobs: at least `limit`, unless it has fewer."""
+        prefix, size = self._table.prefix, limit
+        queued: dict[int, list[KeyValue]] = {demand: [] for demand in demands}
+        starts = dict.fromkeys(queued, b"")
+        while starts:
+            reads = [page(kind_prefix(prefix, demand), start=start, limit=size) for demand, start in starts.items()]
+            answers = dict(zip(starts, await self._read_all(reads), strict=True))
+            decoded = ((kv, needs_index.queue_entry_of(prefix, kv)) for found in answers.values() for kv in found.kvs)
+            for entry in await self._still_queued([(kv, named) for kv, named in decoded if named and is_wanted(named)]):
+                queued[demand_of(entry)].append(entry)
+            starts = {
+                demand: after(found.kvs[-1])
+                for demand, found in answers.items()
+                if found.more and len(queued[demand]) < limit
+            }
+            size = min(4 * size, PAGE_KEYS)
+        return queued
+
+    async def _still_queued(self, pairs: Sequence[tuple[KeyValue, KeyValue]]) -> list[KeyValue]:
+        """Check pairs of an index entry and the entry of `q/` that it names.
+
+        Returns the entries of `q/` that still exist, and deletes the stale index entries.
+        """
+        queued, gone = [], []
+        answers = await self._read_all([Get(named.key) for _, named in pairs])
+        for (entry, named), found in zip(pairs, answers, strict=True):
+            if not found.kvs:
+                gone.append((entry, named))
+            elif found.kvs[0].value == named.value:
+                queued.append(found.kvs[0])
+        # Usually a worker has just claimed the job and deleted both entries. So read first, which is cheaper than a
+        # write.
+        answers = await self._read_all([Get(entry.key) for entry, _ in gone])
+        txn = self._table.kv.txn
+        deletions = [
+            txn().if_(missing(named.key), ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key))
+            for (entry, named), found in zip(gone, answers, strict=True)
+            if found.kvs
+        ]
+        await self._write(deletions)
+        return queued
+
+    async def _read_all(self, reads: Sequence[Operation]) -> list[RangeResult]:
+        answers: list[RangeResult] = []
+        for first in range(0, len(reads), OPERATIONS_AT_ONCE):
+            answers += await read(self._table.kv, *reads[first : first + OPERATIONS_AT_ONCE])
+        return answers
+
+    async def _write(self, corrections: Sequence[BranchItem]) -> bool:
+        """Write corrections of the index.
+
+        Returns False if the cluster refuses them. Lookups are correct without them.
+        """
+        try:
+            for first in range(0, len(corrections), OPERATIONS_AT_ONCE):
+                await self._table.kv.txn().then(*corrections[first : first + OPERATIONS_AT_ONCE]).commit()
+        except (NoSpace, PermissionDenied):
+            return False
+        return True
+
+
+def _has_resources(entry: KeyValue) -> bool:
+    return demand_of(entry) > NO_RESOURCES

@@ -1,0 +1,59 @@
+"""The index by state: `is/STATE/ORDER/ID` for each job that is submitted, has failed, has timed out or was cancelled.
+
+Queued and running jobs are indexed by `q/` and `r/`. Succeeded jobs have no entry, so a plain job never writes one.
+
+Clients up to version 0.3.1 do not know this index. A document that was written together with its entry has a mark in
+its JSON white space. Those clients drop the mark when they encode the document again, which lets listing.py find the
+jobs that they have changed.
+"""
+
+import re
+from typing import Final, Sequence
+
+from raftkv.client.recipes.jobs.model.job import CANCELLED, FAILED, SUBMITTED, TIMED_OUT, Job, as_id
+from raftkv.client.sansio.txn import Delete, Operation, Put
+
+INDEXED_STATES: Final = (SUBMITTED, FAILED, TIMED_OUT, CANCELLED)
+ENTRY_VALUE: Final = b"raftkv job state"
+
+# Both prefixes have the same length, so the mark cannot make a document too large. The marked prefix sorts first.
+_PLAIN: Final = b'{"attempt": '
+_MARKED: Final = b'{ "attempt":'
+_NAME: Final = re.compile(rb"\d{20}/(.+)", re.DOTALL)
+
+
+def marked(document: bytes) -> bytes:
+    """Add the mark to a document. Write the result only in a transaction that also has the `entry_changes`."""
+    assert document.startswith(_PLAIN), "the fields of a document are sorted"
+    return _MARKED + document[len(_PLAIN) :]
+
+
+def is_marked(document: bytes) -> bool:
+    return document.startswith(_MARKED)
+
+
+def entries_prefix(prefix: bytes, state: str) -> bytes:
+    return prefix + b"is/" + state.encode() + b"/"
+
+
+def entry_key(prefix: bytes, job: Job) -> bytes:
+    return entries_prefix(prefix, job.state) + b"%020d/%s" % (job.order, job.id.encode())
+
+
+def id_of_entry(name: bytes) -> str:
+    """The job id in the part of a key after `entries_prefix`, or "" if that is not the name of an entry."""
+    found = _NAME.fullmatch(name)
+    return "" if found is None else as_id(found[1])
+
+
+def entry_changes(prefix: bytes, old: Job | None, new: Job | None, expiry: int = 0) -> Sequence[Operation]:
+    """The operations that update this index when a job changes.
+
+    `old` is None for a new job, and `new` is None for a removed job. `expiry` is the lease of the document, whose
+    expiry has to remove the entry too.
+    """
+    before, after = (entry_key(prefix, job) if job and job.state in INDEXED_STATES else b"" for job in (old, new))
+    operations: list[Operation] = [Delete(before)] if before and before != after else []
+    if after:  # even in the same state: an older client may have written the job without an entry
+        operations.append(Put(after, ENTRY_VALUE, lease=expiry))
+    return operations

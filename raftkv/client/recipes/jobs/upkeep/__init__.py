@@ -1,0 +1,1 @@
+"""The background work of a queue: lost workers, due times, cron and sweeps. Start with settling.py."""

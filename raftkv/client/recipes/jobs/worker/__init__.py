@@ -1,0 +1,1 @@
+"""What a worker does: it registers, claims jobs, runs their handlers and reports. Start with claiming.py."""

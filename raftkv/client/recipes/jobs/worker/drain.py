@@ -1,0 +1,133 @@
+"""Drained machines, which finish their jobs and start no more until they are reinstated.
+
+The key `raftkv.drained/MACHINE` has no lease, so it outlives the machine's workers. Every claim is written on the
+condition that this key is missing (claiming.py). Only its existence matters; its value is an explanation for people.
+Workers up to version 0.3.1 ignore the key.
+"""
+
+import json
+from contextlib import suppress
+from typing import Collection, Iterable, NamedTuple
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.paging import pages, ranges_of
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, NOTE_BYTES_MAX, machine_of, shortened
+from raftkv.client.recipes.jobs.storage.keys import JobKeys
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, Get, Put, exists, missing
+from raftkv.errors import Compacted, InvalidRequest, JobState, NoSpace, NotAcquired
+
+
+class DrainedMachine(NamedTuple):
+    """A machine that starts no jobs of a queue, as `jobs.drained()` lists it.
+
+    Attributes:
+        machine: The name of the machine.
+        reason: The reason that was given to `drain`.
+        who: The user who drained the machine, or without authentication the name of that process.
+        since: When it was drained, in seconds since 1970 by that client's clock. 0 if that is unknown.
+    """
+
+    machine: str
+    reason: str
+    who: str
+    since: float
+
+
+def machine_named(name: str) -> str:
+    """Convert the name of a machine or worker to the machine name that workers store. Raises InvalidRequest."""
+    machine = machine_of(shortened(name, NAME_BYTES_MAX))
+    if not machine:
+        raise InvalidRequest("the name of a machine must not be empty")
+    return machine
+
+
+def suggestion(name: str, known: Collection[str]) -> str:
+    """Return " (did you mean ...?)" with the known machine that is most like `name`, or "" if none is similar."""
+    from difflib import get_close_matches
+
+    # Prefer a machine whose name differs only in its domain.
+    short = [other for other in sorted(known) if other.partition(".")[0] == name.partition(".")[0]]
+    return "".join(f" (did you mean {other!r}?)" for other in short[:1] or get_close_matches(name, known, 1))
+
+
+def drained_among(keys: JobKeys, entries: Iterable[KeyValue]) -> dict[str, DrainedMachine]:
+    """Decode keys below `raftkv.drained/`, by machine. A key with an invalid value still drains its machine."""
+    found = {}
+    for entry in entries:
+        machine = entry.key[len(keys.drained_key("")) :].decode(errors="replace")
+        found[machine] = DrainedMachine(machine, "", "", 0.0)
+        with suppress(ValueError, RecursionError):
+            match json.loads(entry.value):
+                case {"reason": str(reason), "who": str(who), "since": float(since)}:
+                    found[machine] = DrainedMachine(machine, reason, who, since)
+    return found
+
+
+async def read_drained(table: JobTable) -> dict[str, DrainedMachine]:
+    """All drained machines of a queue, by name."""
+    return drained_among(table, [kv async for found in pages(table.kv, table.drained_key("")) for kv in found])
+
+
+async def drain(table: JobTable, machine: str, reason: str, who: str) -> None:
+    """Drain a machine. An already drained machine keeps its record, unless a reason is given."""
+    key = table.drained_key(machine)
+    record = {"reason": shortened(reason, NOTE_BYTES_MAX), "who": table.kv._user_name or who, "since": round(time(), 3)}
+    # Writing the wake-up key notifies the coordinator, and the workers that wait for the rest of a job's workers.
+    txn = table.kv.txn().if_(*([] if reason else [missing(key)]))
+    txn = txn.then(Put(key, json.dumps(record)), wake_workers(table.prefix))
+    await reserve.commit(table.kv, txn, ends_work=True)
+
+
+async def end_drain(table: JobTable, machine: str) -> None:
+    """Let a machine start jobs again."""
+    key = table.drained_key(machine)
+    try:
+        await table.kv.txn().if_(exists(key)).then(Delete(key), wake_workers(table.prefix)).commit()
+    except NoSpace:
+        # A full cluster refuses to write the wake-up key. The machine's workers also wait for this deletion.
+        await table.kv.delete(key)
+
+
+async def wait_drained(table: JobTable, machine: str, timeout: float | None) -> None:
+    """Implements `AsyncJobs.wait_drained`."""
+    deadline, drained_key = Deadline(timeout), table.drained_key(machine)
+
+    async def wait() -> None:
+        while True:
+            try:
+                held = await _held_by(table, machine)
+            except Compacted:
+                continue
+            if not held:
+                return
+            if deadline.has_passed:
+                ids = sorted({key[len(table.prefix) + 2 :].partition(b"/")[0].decode(errors="replace") for key in held})
+                more = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+                raise NotAcquired(
+                    f"{machine} is drained, but has not finished job {ids[0]!r}{more}",
+                    details={"jobs": ids},
+                )
+            # All these keys have to go, so it is enough to wait for one of them and then read again.
+            await wait_keys(table.kv, [held[-1], drained_key], until="deleted", any=True, deadline=deadline)
+
+    await through_outages(table.kv, deadline, f"the jobs of {machine}", wait)
+
+
+async def _held_by(table: JobTable, machine: str) -> list[bytes]:
+    """The keys that show unfinished work on a drained machine. Raises JobState if it is not drained, or Compacted."""
+    done = await table.kv.txn().then(Get(table.drained_key(machine))).commit()
+    if not ranges_of(done)[0].kvs:
+        raise JobState(f"{machine} is not drained, or was reinstated: it may start further jobs")
+    held: list[bytes] = []
+    # The claim of a cancelled job ends at once, but the key in `u/` stays until its worker has stopped the work.
+    for part in (b"c/", b"u/"):
+        async for entries in pages(table.kv, table.prefix + part, revision=done.revision):
+            own = [kv for kv in entries if kv.lease and machine_of(kv.value.decode(errors="replace")) == machine]
+            held += (kv.key for kv in (table.claims_among(own) if part == b"c/" else own))
+    return held

@@ -1,0 +1,156 @@
+"""Finds the machines that fail jobs which other machines can run.
+
+A failed attempt alone says nothing about its machine, because the job itself may be faulty. So a failure is counted
+only when the same job has then succeeded on another machine. Attempts that ran at the same time count as one failure,
+because one reboot ends all of them.
+
+| key | is |
+|---|---|
+| `f/MACHINE` | the number of failures since the machine's last success. It expires an hour after the last failure |
+| `a/MACHINE` | the machine is set aside (registry.py). On a lease that is never renewed |
+| `counted/MACHINE` | the periods that were counted. A failed attempt that overlaps one of them is not counted again |
+
+The periods are wall-clock times from the histories of jobs. A wrong clock only changes how soon a machine is set aside.
+"""
+
+import json
+from contextlib import suppress
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.jobs.model.job import NO_WORKER, RUNNING, SUCCEEDED, Job, machine_of
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Operation, Put
+from raftkv.errors import RaftKVError
+
+FAILURES_MAX: Final = 3
+"""A machine is set aside after this many counted failures without a success."""
+ASIDE_S: Final = 60.0
+"""How long a machine is set aside the first time. The time doubles with each further failure."""
+ASIDE_S_MAX: Final = 3600.0
+PERIODS_MAX: Final = 16
+RACES_MAX: Final = 5
+TIME_STEP_S: Final = 0.001
+"""The resolution of the times in a history."""
+
+
+class Period(NamedTuple):
+    """An interval of wall-clock time, in seconds since 1970."""
+
+    begin_s: float
+    end_s: float
+
+    def overlaps(self, other: "Period") -> bool:
+        return self.begin_s < other.end_s and other.begin_s < self.end_s
+
+
+class _Record(NamedTuple):
+    """The decoded keys of a machine, and the conditions that they are unchanged."""
+
+    failures: int
+    counted: Sequence[Period]
+    unchanged: Sequence[Compare]
+
+
+class FailureTable:
+    """The failures of the machines of one queue."""
+
+    def __init__(self, table: JobTable) -> None:
+        self._table = table
+
+    def keys_of(self, machine: str) -> Sequence[bytes]:
+        """The keys of a machine, in the order of the table in the module's docstring."""
+        return [self._table.prefix + part + machine.encode() for part in (b"f/", b"a/", b"counted/")]
+
+    async def on_success(self, job: Job) -> None:
+        """After a job has succeeded, count its failed attempts against the other machines on which they ran."""
+        if job.state != SUCCEEDED or job.workers > 1:  # with several workers, the faulty one is not known
+            return
+        for machine in job.failed_on:
+            if machine != machine_of(job.history[-1]["who"]) and (attempt := _last_attempt(job, machine)) is not None:
+                with suppress(RaftKVError):  # the job has succeeded anyway, and the machine's next failure is counted
+                    await self._count(machine, attempt)
+
+    async def _count(self, machine: str, attempt: Period) -> None:
+        leases, (failures_key, aside_key, counted_key) = self._table.expiry_leases, self.keys_of(machine)
+        for _ in range(RACES_MAX):
+            record = await self._read(machine)
+            if record is None or any(map(attempt.overlaps, record.counted)):
+                return
+            failures, counted, puts = record.failures + 1, [*record.counted, attempt][-PERIODS_MAX:], []
+            if failures >= FAILURES_MAX:
+                aside_s = min(ASIDE_S * 2.0 ** min(failures - FAILURES_MAX, 30), ASIDE_S_MAX)
+                puts.append(Put(aside_key, "", lease=await leases.get(aside_s)))
+                # More jobs that have already failed on this machine will succeed elsewhere. Mark the whole past as
+                # counted, so that only new attempts can prolong the time.
+                counted = [_until_now()]
+            lease = await leases.get(ASIDE_S_MAX)
+            puts += [Put(failures_key, str(failures), lease=lease), Put(counted_key, _pack(counted), lease=lease)]
+            if (await self._table.kv.txn().if_(*record.unchanged).then(*puts).commit()).succeeded:
+                return
+
+    async def reinstate(self, machine: str) -> None:
+        """Forget the failures of a machine, including those whose jobs have not succeeded elsewhere yet."""
+        kv, (failures_key, aside_key, counted_key) = self._table.kv, self.keys_of(machine)
+        deletes: list[Operation] = [Delete(failures_key), Delete(aside_key)]
+        while (record := await self._read(machine)) is not None:
+            if (done := await kv.txn().if_(*record.unchanged).then(*deletes, Delete(counted_key)).commit()).succeeded:
+                # This is a separate transaction, because a cluster over its quota accepts only the deletes.
+                with suppress(RaftKVError):
+                    lease = await self._table.expiry_leases.get(ASIDE_S_MAX)
+                    put = Put(counted_key, _pack([_until_now()]), lease=lease)
+                    await kv.txn().if_(ModRevision(counted_key) < done.revision + 1).then(put).commit()
+                return
+
+    async def _read(self, machine: str) -> _Record | None:
+        """Read the keys of a machine.
+
+        Returns None if another program uses one of these keys. The machine's failures are then not counted.
+        """
+        keys = self.keys_of(machine)
+        entries = [found.kvs[0] if found.kvs else None for found in await read(self._table.kv, *map(Get, keys))]
+        count, aside, periods = entries
+        counted = [] if periods is None else _unpack(periods)
+        if (count and not failures_in(count)) or (aside and not is_aside_key(aside)) or counted is None:
+            return None
+        revisions = [0 if entry is None else entry.mod_revision for entry in entries]
+        unchanged = [ModRevision(key) == revision for key, revision in zip(keys, revisions, strict=True)]
+        return _Record(0 if count is None else failures_in(count), counted, unchanged)
+
+
+def failures_in(entry: KeyValue) -> int:
+    """The count in a key of the table `f/`, or 0 if the key belongs to another program."""
+    return int(entry.value) if entry.lease and entry.value.isdigit() and len(entry.value) < 20 else 0
+
+
+def is_aside_key(entry: KeyValue) -> bool:
+    """Whether a key of the table `a/` was written by the queue, and not by another program."""
+    return entry.lease != 0 and not entry.value
+
+
+def _last_attempt(job: Job, machine: str) -> Period | None:
+    """The period of the job's last attempt on a machine. None if that attempt is no longer in its history."""
+    for begin, end in reversed(list(zip(job.history, job.history[1:], strict=False))):
+        if begin["state"] == RUNNING and machine_of(begin["who"]) == machine:
+            # Add one time step, so that the attempts of workers that are lost together overlap, however short they
+            # were.
+            return Period(begin["when"], end["when"] + (TIME_STEP_S if end["who"] == NO_WORKER else 0))
+    return None
+
+
+def _until_now() -> Period:
+    return Period(0.0, round(time(), 3))
+
+
+def _pack(periods: Sequence[Period]) -> str:
+    return json.dumps({"raftkv periods": periods})
+
+
+def _unpack(entry: KeyValue) -> list[Period] | None:
+    """Decode the counted periods. Returns None if the key holds something else."""
+    try:
+        return [Period(float(begin), float(end)) for begin, end in json.loads(entry.value)["raftkv periods"]]
+    except (ValueError, TypeError, LookupError, RecursionError):
+        return None

@@ -1,0 +1,334 @@
+"""The workers of a job queue: their resources, their number, and which jobs they leave to other workers.
+
+| key | is |
+|---|---|
+| `v/wLEASE` | a worker's name and resources, on the lease of its claims |
+| `back/MACHINE/LEASE` | a shell worker that is expected back after a job. The value is that of its `v/` key |
+
+A shell worker is a loop of `raftkv job claim`, which has no process between two jobs.
+
+A worker leaves a job to others if the job has just failed on its machine, or if that machine is set aside
+(failing_machines.py). This is only a preference: a job is never kept from the only worker that can do it. A drained
+machine (drain.py) starts no job at all, so no job is left to it, and no job for several workers counts on it.
+"""
+
+import builtins
+import json
+from contextlib import suppress
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IdleWorker, is_idle_worker
+from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.paging import after, page, ranges_of, read
+from raftkv.client.recipes.jobs.model.job import Job, machine_of
+from raftkv.client.recipes.jobs.model.resources import checked_resources, has_all
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, unpack_machine
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.client.recipes.jobs.worker.drain import drained_among
+from raftkv.client.recipes.jobs.worker.failing_machines import FailureTable, failures_in, is_aside_key
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, ModRevision, Put
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, RaftKVError
+
+ELSEWHERE_S: Final = 60.0
+"""How long a job is left to other machines after it has failed on one."""
+BACK_S: Final = 15.0
+"""How long a shell worker is still counted after its job has ended."""
+DECODED_WORKERS_MAX: Final = 64
+"""Every worker of a job counts the available workers. For larger jobs they count keys, because decoding is slow."""
+
+
+class Worker(NamedTuple):
+    """A worker of a queue, as `jobs.workers()` lists it.
+
+    Attributes:
+        name: The name of the worker, which is HOST:PID by default.
+        machine: The name without `:NUMBER`.
+        resources: The resources that the worker has.
+        jobs: The ids of the jobs that the worker has claimed.
+        failures: How often, since its last success, the machine has failed a job that then succeeded elsewhere.
+        is_set_aside: Whether, because of such failures, the machine for a while gets only the jobs that no other
+            machine can do.
+    """
+
+    name: str
+    machine: str
+    resources: Mapping[str, Any]
+    jobs: Sequence[str]
+    failures: int
+    is_set_aside: bool
+
+
+class Wanted(NamedTuple):
+    """What a job requires of its worker: these resources, on a machine that is not in `failed_on`."""
+
+    resources: Mapping[str, Any]
+    failed_on: Sequence[str] = ()
+
+
+class Census(NamedTuple):
+    """Counts of the workers that have certain resources. A worker with several claims counts once for each."""
+
+    claims: Sequence[str]
+    """The job id of each claim of these workers."""
+    idle: int
+    expected: int
+    """The number of shell workers that are between two jobs."""
+
+    @property
+    def total(self) -> int:
+        return len(self.claims) + self.idle + self.expected
+
+
+class _WorkerRecord(NamedTuple):
+    """The decoded value of a worker's `v/` or `back/` key."""
+
+    name: str
+    resources: Mapping[str, Any]
+    obeys_drains: bool = False
+
+
+class WorkerTable:
+    """Registers one worker of a queue, and reads the keys of all its workers."""
+
+    def __init__(self, table: JobTable, resources: Mapping[str, object] | None) -> None:
+        self._table = table
+        self.resources = checked_resources(resources)
+        self.failures = FailureTable(table)
+        self._drained_part = table.drained_key("")[len(table.prefix) :]
+        self._registered = 0
+        """The lease with which this worker was registered."""
+
+    def failures_key(self, worker: str) -> bytes:
+        """The key that counts the failures of a worker's machine."""
+        return self.failures.keys_of(machine_of(worker))[0]
+
+    async def forget_failures(self, worker: str) -> None:
+        """Forget the failures of a worker's machine."""
+        await self.failures.reinstate(machine_of(worker))
+
+    def _worker_key(self, lease: int) -> bytes:
+        # The "w" keeps this apart from the key of a lock, which ends in the bare lease id.
+        return self._table.prefix + b"v/w%x" % lease
+
+    def _back_prefix(self, worker: str) -> bytes:
+        return self._table.prefix + b"back/" + machine_of(worker).encode() + b"/"
+
+    # Registration.
+
+    async def register(self, lease: LeaseHandle, name: str, *, is_machine: bool = False) -> None:
+        """Make this worker visible to others for as long as its lease lasts.
+
+        `is_machine` is true for a machine of `raftkv job work` (fleet/). Any other worker gets InvalidRequest if the
+        queue's machines use a pool, because it would evade the pool's quotas.
+        """
+        if self._registered == lease.id:
+            return
+        kv, prefix = self._table.kv, self._table.prefix
+        value = json.dumps({"name": name, "resources": self.resources, "obeys_drains": True})
+        put = Put(self._worker_key(lease.id), value, lease=lease.id)
+        reads = page(self._back_prefix(name)), page(FleetKeys(prefix).machines, limit=1)
+        expected, machines = ranges_of(await kv.txn().then(put, *reads).commit())
+        for machine in filter(None, map(unpack_machine, machines.kvs)):
+            if machine.pool and not is_machine:
+                await kv.delete(self._worker_key(lease.id))
+                raise InvalidRequest(
+                    f"the jobs of queue {printable(prefix[:-1])!r} need a grant of pool {machine.pool!r}, with which "
+                    f"{machine.name} works on it: use `raftkv job work --pool {machine.pool}`, or another queue"
+                )
+        self._registered = lease.id
+        # Each iteration of a shell loop has a new process id, so this worker may be any of those that are expected back
+        # on its machine with the same resources. Delete one such key, so that the worker is not counted twice.
+        for entry in expected.kvs:
+            if (found := self._expected(entry)) is not None and found[1].resources == self.resources:
+                is_there = ModRevision(entry.key) == entry.mod_revision
+                if (await kv.txn().if_(is_there).then(Delete(entry.key)).commit()).succeeded:
+                    return
+
+    async def expect_back(self, job_id: str, token: Revision) -> None:
+        """Keep counting the worker of a claim for BACK_S seconds, although its process is about to exit.
+
+        Otherwise a job for several shell workers would never find enough of them.
+        """
+        table = self._table
+        # The report on the job follows. It matters more, and raises the error if there is one.
+        with suppress(RaftKVError):
+            for claim in await table.claims(job_id):
+                if claim.create_revision == token and (own := await table.kv.get_kv(self._worker_key(claim.lease))):
+                    key = self._back_prefix(claim.value.decode(errors="replace")) + b"%x" % claim.lease
+                    await table.kv.put(key, own.value, lease=await table.expiry_leases.get(BACK_S))
+
+    # Reading. Other programs can have keys below the same prefixes, so only keys that can be decoded count.
+
+    async def _read(self, *parts: bytes) -> builtins.list[builtins.list[KeyValue]]:
+        """Read all keys below each of these prefixes of the queue. Later pages can be of a later revision."""
+        kv, prefixes = self._table.kv, [self._table.prefix + part for part in parts]
+        tables = []
+        for prefix, found in zip(prefixes, await read(kv, *map(page, prefixes)), strict=True):
+            entries = [*found.kvs]
+            while found.more:
+                (found,) = await read(kv, page(prefix, start=after(entries[-1]) if entries else b""))
+                entries += found.kvs
+            tables.append(entries)
+        return tables
+
+    def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _WorkerRecord]:
+        """Decode the workers among keys below `v/`, by their lease."""
+        own = (entry for entry in entries if entry.lease and entry.key == self._worker_key(entry.lease))
+        return {entry.lease: about for entry in own if (about := _unpack(entry)) is not None}
+
+    def _expected(self, entry: KeyValue) -> tuple[int, _WorkerRecord] | None:
+        """Decode a key below `back/` into the worker's last lease and its description. None for a foreign key."""
+        about = _unpack(entry)
+        if about is None or not entry.lease or not entry.key.startswith(prefix := self._back_prefix(about.name)):
+            return None
+        try:
+            return int(entry.key[len(prefix) :], 16), about
+        except ValueError:
+            return None
+
+    def _name_in(self, entry: KeyValue) -> str:
+        """The rest of a key behind the queue's prefix and a one-letter table such as `c/`."""
+        return entry.key[len(self._table.prefix) + 2 :].decode(errors="replace")
+
+    async def list(self, *, with_expected: bool = True, with_drained: bool = True) -> builtins.list[Worker]:
+        """List the workers, sorted by name. A worker of version 0.1 is visible only while it has a job."""
+        parts = b"v/", b"c/", b"f/", b"a/", b"back/", self._drained_part
+        registered, claims, counts, aside, back, drains = await self._read(*parts)
+        drained = drained_among(self._table, drains)
+        failures = {self._name_in(entry): failures_in(entry) for entry in counts}
+        set_aside = {self._name_in(entry) for entry in aside if is_aside_key(entry)}
+        jobs: dict[int, list[str]] = {}
+        named: dict[int, _WorkerRecord] = {}
+        for claim in sorted(self._table.claims_among(claims), key=lambda claim: claim.key):
+            jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
+            named[claim.lease] = _WorkerRecord(claim.value.decode(errors="replace"), {})
+        named |= self._by_lease(registered)
+        if {machine_of(name) for name, *_ in named.values()} - drained.keys() <= set_aside:
+            set_aside = set()  # if all usable machines are set aside, none is treated so
+        if with_expected:
+            named = dict(filter(None, map(self._expected, back))) | named
+        workers = (
+            Worker(
+                name,
+                machine := machine_of(name),
+                resources,
+                jobs.get(lease, []),
+                failures.get(machine, 0),
+                machine in set_aside,
+            )
+            for lease, (name, resources, _) in named.items()
+            if with_drained or machine_of(name) not in drained
+        )
+        return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
+
+    async def ignoring_drains(self, machine: str) -> builtins.list[str]:
+        """The names of the registered workers on a machine whose version is too old to obey a drain."""
+        workers = self._by_lease((await self._read(b"v/"))[0]).values()
+        return sorted(one.name for one in workers if machine_of(one.name) == machine and not one.obeys_drains)
+
+    async def registered(self) -> set[int]:
+        """The leases of the registered workers."""
+        return set(self._by_lease((await self._read(b"v/"))[0]))
+
+    async def census(self, resources: Mapping[str, Any]) -> Census:
+        """Count the workers with these resources that have a claim, are idle or are expected back, unless drained."""
+        # Any worker can do a job without resources, also one of version 0.1, which does not register.
+        parts = b"c/", b"idle/", COORDINATOR_KEY, b"back/", self._drained_part, *([b"v/"] if resources else [])
+        claims, idle, coordinator, back, drains, *registered = await self._read(*parts)
+        prefix, claims = self._table.prefix, self._table.claims_among(claims)
+        idle = [entry for entry in (*idle, *coordinator) if is_idle_worker(prefix, entry)]
+        present = {entry.lease for entry in (*claims, *idle)}
+        able = present
+        if resources:
+            able = {lease for lease, has in self._by_lease(registered[0]).items() if has_all(has.resources, resources)}
+        drained = drained_among(self._table, drains)
+        if drained:
+            names = self._by_lease((registered or await self._read(b"v/"))[0])
+            able = able - {lease for lease, about in names.items() if machine_of(about.name) in drained}
+        expected = [one for one in map(self._expected, back) if one and machine_of(one[1].name) not in drained]
+        return Census(
+            [self._name_in(claim).partition("/")[0] for claim in claims if claim.lease in able],
+            sum(entry.lease in able for entry in idle),
+            sum(lease not in present and has_all(about.resources, resources) for lease, about in expected),
+        )
+
+    async def count(self, resources: Mapping[str, Any], needed: int, keys: int) -> int:
+        """Count the workers for a job that needs `needed` of them.
+
+        `keys` is the sum of `worker_counts`, which stands in for a census if the job is large and has no resources.
+        """
+        if resources or needed <= DECODED_WORKERS_MAX:
+            return (await self.census(resources)).total
+        back, drains = await self._read(b"back/", self._drained_part)
+        if drains:  # `keys` includes the workers of drained machines
+            return (await self.census(resources)).total
+        return keys + sum(self._expected(entry) is not None for entry in back)
+
+    # Leaving jobs to others.
+
+    async def has_other(self, job: Job, worker: str) -> bool:
+        """Whether a job that has failed on this worker's machine should be left to another one."""
+        if job.workers > 1 or machine_of(worker) not in job.failed_on:
+            return False
+        # This compares the local clock with that of the client that queued the job. A wrong clock only changes how long
+        # the job is left to others.
+        if not job.history or not 0 <= time() - job.history[-1]["when"] < ELSEWHERE_S:
+            return False
+        return any(
+            not other.is_set_aside and other.machine not in job.failed_on and has_all(other.resources, job.resources)
+            for other in await self.list(with_expected=False, with_drained=False)
+        )
+
+    async def replacements(self, worker: str) -> Sequence[Mapping[str, Any]]:
+        """The resources of each worker that takes over this worker's jobs. Empty unless its machine is set aside."""
+        machine = machine_of(worker)
+        if await self._table.kv.get_kv(self.failures.keys_of(machine)[1]) is None:
+            return []
+        workers = await self.list(with_expected=False, with_drained=False)
+        if not any(other.is_set_aside and other.machine == machine for other in workers):
+            return []
+        return [other.resources for other in workers if not other.is_set_aside]
+
+    async def able(self, wanted: Sequence[Wanted]) -> set[int]:
+        """The leases of the workers that can do one of these jobs."""
+        return {lease for leases in await self._able_for_each(wanted) for lease in leases}
+
+    async def wake_able(self, idle: IdleWorker, kinds: Sequence[Mapping[str, Any]]) -> None:
+        """Wake idle workers for jobs that need these resources."""
+        # One call wakes a limited number of workers. Each kind of job gets its own call, so that a rare kind is not
+        # left out.
+        for leases in dict.fromkeys(await self._able_for_each([Wanted(resources) for resources in kinds])):
+            if leases:
+                await idle.wake_others(len(leases), leases)
+
+    async def _able_for_each(self, wanted: Sequence[Wanted]) -> builtins.list[frozenset[int]]:
+        """For each job, the leases of the registered workers that can do it and are not drained."""
+        registered, drains = await self._read(b"v/", self._drained_part)
+        drained = drained_among(self._table, drains)
+        workers = {
+            lease: one for lease, one in self._by_lease(registered).items() if machine_of(one.name) not in drained
+        }
+        return [
+            frozenset(
+                lease
+                for lease, (name, resources, _) in workers.items()
+                if has_all(resources, each.resources) and machine_of(name) not in each.failed_on
+            )
+            for each in wanted
+        ]
+
+
+def _unpack(entry: KeyValue) -> _WorkerRecord | None:
+    """Decode the value of a worker's key, or return None if the key holds something else."""
+    try:
+        match json.loads(entry.value):
+            case {"name": str(name), "resources": dict(resources), **more}:
+                name.encode()  # raises unless the name is valid UTF-8, which it must be as a part of keys
+                return _WorkerRecord(name, checked_resources(resources), more.get("obeys_drains") is True)
+    except (ValueError, RecursionError, InvalidRequest):
+        pass
+    return None

@@ -1,0 +1,258 @@
+"""How a worker reports on a job that it has claimed: the job's progress, and how the work has ended.
+
+Each report is retried for as long as the worker's lease is valid (base/outages.py). A write that got no answer may have
+been applied, and then the retry finds no claim. The job's history distinguishes that case from a lost claim.
+
+In a call of `work` with several slots, the first try to report the success of a plain job is part of a batch
+(batching.py). Every other try is a separate request.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Awaitable, Callable, Final, TypeAlias
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.recipes.base.outages import through_outages, while_valid
+from raftkv.client.recipes.base.reports import as_text, warn
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim
+from raftkv.client.recipes.jobs.worker.claiming import JobClaimer
+from raftkv.client.recipes.jobs.worker.read_ahead import is_plain
+from raftkv.client.recipes.jobs.worker.registry import WorkerTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, Operation, Put, exists
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    JobNotFound,
+    LeaseNotFound,
+    NoSpace,
+    RaftKVError,
+    RequestTooLarge,
+    ValueTooLarge,
+)
+
+READ_AHEAD_BYTES_MAX: Final = 4096
+"""The report of a job with a larger payload reads no jobs ahead.
+
+The next jobs may be just as large, and every member would read them when it applies the transaction.
+"""
+BRIEF_BYTES_MAX: Final = 100
+
+Report: TypeAlias = Callable[[], Awaitable[Job]]
+"""Makes one try to send a report. It can be called again after any error."""
+
+
+class Reporter:
+    """Builds and sends the reports of one worker.
+
+    The argument `known` of the methods is the attempt as the worker last saw it. If that is unchanged, no read is
+    needed.
+    """
+
+    def __init__(
+        self, table: JobTable, workers: WorkerTable, claimer: JobClaimer, shared_lease: SharedLease, ttl: float
+    ) -> None:
+        self._table = table
+        self._workers = workers
+        self._claimer = claimer
+        self._shared_lease = shared_lease
+        self._ttl = ttl
+
+    async def send(self, job_id: str, token: Revision, report: Report) -> Job:
+        """Send a report, and retry it through outages while its claim is valid. Raises the last error."""
+        kv, held = self._table.kv, self._claimer.held.get((job_id, token))
+        if held is not None:
+            return await while_valid(kv, held.lease, f"report on job {job_id}", report)
+        # Another object or process has the lease, so its remaining time is not known here.
+        return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", report)
+
+    def forget(self, job_id: str, token: Revision) -> None:
+        """Forget a claim that has ended."""
+        self._shared_lease.tokens.discard((job_id, token))
+        self._claimer.held.pop((job_id, token), None)
+
+    def progress(self, job_id: str, token: Revision, progress: object, link: object) -> Report:
+        return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link))
+
+    def success(self, job_id: str, token: Revision, result: object, known: Attempt | None = None) -> Report:
+        text = as_text(result)
+
+        def succeeded(job: Job, who: str, unfinished: int) -> Job:
+            return job.partly_completed(text) if unfinished > 1 else job.succeeded(who, text)
+
+        end = self._end(job_id, token, succeeded, known)
+
+        async def report() -> Job:
+            try:
+                job = await end()
+            except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
+                await self.send(job_id, token, self.failure(job_id, token, error.message, retry=False))
+                raise
+            if job.failed_on:
+                await self._workers.failures.on_success(job)
+            if self._claimer.has_failures:
+                with suppress(RaftKVError):  # the job has succeeded anyway, and the next success tries again
+                    await self._workers.forget_failures(self._claimer.worker)
+                    self._claimer.has_failures = False
+            return job
+
+        return report
+
+    def failure(self, job_id: str, token: Revision, error: object, retry: bool, known: Attempt | None = None) -> Report:
+        text = as_text(error) or "failed"
+        end = self._end(
+            job_id, token, lambda job, who, _: job.given_up(who, text) if retry else job.failed(who, text), known
+        )
+
+        async def report() -> Job:
+            job = await end()
+            self._claimer.choice.forget()  # the next read of the queue says whether this machine is set aside
+            return job
+
+        return report
+
+    def give_back(self, job_id: str, token: Revision, delay: float, known: Attempt | None = None) -> Report:
+        return self._end(job_id, token, lambda job, who, _: job.given_back(who, delay), known)
+
+    async def _write_progress(self, job_id: str, token: Revision, progress: str, link: str) -> Job:
+        """Renew the claim's lease. With a progress text or a link, also renew the progress limit and store them."""
+        table = self._table
+        while True:
+            attempt = await table.read_attempt(job_id, token)
+            job = attempt.job
+            leases = [attempt.claim.lease]
+            if progress or link:
+                leases += [timer.lease for timer in attempt.timers if timer.key == table.progress_key(job_id)]
+            try:
+                for lease in leases:
+                    await table.kv.lease_keep_alive_once(lease)
+            except LeaseNotFound:
+                continue  # the claim is lost, which the next read reports
+            if not progress and not link:
+                return job
+            text_max = job_model.TEXT_BYTES_MAX
+            changed = replace(
+                job,
+                progress=job_model.shortened(progress, text_max) or job.progress,
+                link=job_model.shortened(link, text_max) or job.link,
+            )
+            try:
+                written = await table.write(job, changed, is_claim(attempt.claim))
+            except NoSpace as error:
+                # Do not wait for space. Leases are still renewed in a full cluster, so that wait could block the work
+                # forever.
+                warn("the progress of job %s was not stored: %s", job_id, error.message)
+                return job
+            if written is not None:
+                return written
+
+    def _end(
+        self, job_id: str, token: Revision, change: Callable[[Job, str, int], Job], known: Attempt | None
+    ) -> Report:
+        """Build the report that ends a claim.
+
+        `change` computes the new job from the job, the worker's name, and the number of workers that have not completed
+        it.
+        """
+        unanswered: list[Job] = []
+        # All tries use the same end time, so that neither the history nor the usage counts an outage as work.
+        held = self._claimer.held.get((job_id, token))
+        ended_at = time() if held is None or held.ended_at is None else held.ended_at
+
+        async def report() -> Job:
+            nonlocal known
+            written = None
+            while written is None:
+                attempt, known = known, None
+                is_first = attempt is not None
+                try:
+                    attempt = attempt or await self._table.read_attempt(job_id, token)
+                except (FencingTokenStale, JobNotFound):
+                    written = await self._find_written(job_id, unanswered)
+                    if written is not None:
+                        break
+                    # The claim is lost, so the report is refused. But the work has ended, and the next attempt may
+                    # start.
+                    await self._table.confirm_end(job_id, token)
+                    self.forget(job_id, token)
+                    raise
+                changed = change(attempt.job, attempt.claim.value.decode(errors="replace"), attempt.unfinished)
+                if changed.state != RUNNING:
+                    job_model.backdate(changed, ended_at)
+                unanswered.append(changed)
+                try:
+                    written = await self._write_end(attempt, changed, is_first=is_first)
+                except RaftKVError as error:
+                    if not error.may_have_happened:
+                        unanswered.pop()
+                    raise
+                unanswered.pop()
+            self.forget(job_id, token)
+            return written
+
+        return report
+
+    async def _write_end(self, attempt: Attempt, changed: Job, *, is_first: bool) -> Job | None:
+        """Write the end of a claim.
+
+        Returns None if the write has to be tried again. The first try also reads the jobs that this worker claims next.
+        """
+        table, choice = self._table, self._claimer.choice
+        job, claim, unfinished, timers = attempt
+        conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
+        also: list[Operation] = [Delete(table.at_work_key(job.id, claim.key))]
+        if changed.state == RUNNING:
+            left = Put(table.running_key(job.id), job_model.pack_running_entry(unfinished - 1, job.run_limit))
+            also += [Delete(claim.key), left]
+        held = self._claimer.held.get((job.id, claim.create_revision))
+        if held is not None and held.batcher is not None:
+            if changed.state != SUCCEEDED:
+                held.batcher.forget()  # the job may be the next one again, or this machine may be set aside
+            elif is_first and is_plain(changed):
+                end = Change(job, changed, conditions, also, [claim], ends_claim=True, unless_needed=True)
+                return await held.batcher.report(end, frees_slot=held.has_returned)
+        reads_on = is_first and len(job.payload) <= READ_AHEAD_BYTES_MAX
+        documents: dict[str, KeyValue | None] = dict.fromkeys(choice.take_ids() if reads_on else [])
+        claims = [claim] if job.workers == 1 else None
+        try:
+            written = await table.write(
+                job, changed, *conditions, also=also, reads=documents, claims=claims, ends_claim=True
+            )
+        except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
+            if changed.result != job.result:
+                raise
+            error = job_model.shortened(changed.error, BRIEF_BYTES_MAX)
+            brief = replace(
+                changed, history=job_model.cut_history(changed.history, 1), progress="", error=error, logs=[]
+            )
+            written = await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
+        if written is None:
+            choice.forget()  # otherwise the jobs that this request should have read would be skipped
+        else:
+            choice.on_documents(documents.values())
+        return written
+
+    async def _find_written(self, job_id: str, unanswered: list[Job]) -> Job | None:
+        """Return the job if one of the `unanswered` writes was applied, which explains the missing claim.
+
+        Otherwise None.
+        """
+        if not unanswered:
+            return None
+        job = await self._table.find(job_id)
+        if job is None:
+            return unanswered[-1]  # only a job that has ended is removed, so nothing is left to report
+        for changed in unanswered:
+            since = job_model.entries_from(job.history, changed.history[-1])  # it has the worker, time and attempt
+            # A worker that completes only its own part adds no history entry. But if its claim had ended in any other
+            # way, the attempt would have ended. The attempt's number does not show that, because a job that is given
+            # back gets the same number again.
+            is_same_attempt = all(line["state"] in (RUNNING, SUCCEEDED) for line in since)
+            if since and (changed.state != RUNNING or is_same_attempt):
+                return job
+        return None
