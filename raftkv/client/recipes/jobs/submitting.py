@@ -18,6 +18,7 @@ from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.job import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded
+from raftkv.client.recipes.jobs.model.label_entries import is_label_entry, labels_of
 from raftkv.client.recipes.jobs.model.options import NewJob, Payload, plain_job, text_without_options
 from raftkv.client.recipes.jobs.queries.summary import no_job_has
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -28,7 +29,6 @@ from raftkv.client.recipes.jobs.storage.dependencies import (
     unfinished,
 )
 from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
-from raftkv.client.recipes.jobs.storage.label_waits import is_label_entry
 from raftkv.client.recipes.jobs.storage.state_index import marked
 from raftkv.client.recipes.jobs.storage.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.storage.table import BATCH_BYTES_MAX, Change, JobTable, batches
@@ -244,7 +244,7 @@ class Submitter:
         JobNotFound.
         """
         table = self._table
-        labels = {each: label_waits.labels_of(each) for job in jobs for each in job.waits_for if is_label_entry(each)}
+        labels = {each: labels_of(each) for job in jobs for each in job.waits_for if is_label_entry(each)}
         if not labels:
             return {}
         states: dict[str, dict[str, str]] = {entry: {} for entry in labels}

@@ -11,9 +11,9 @@ from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs.model import job as job_model
 from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.model.label_entries import entry_for, is_label_entry
 from raftkv.client.recipes.jobs.model.resources import DEMAND, checked_resources
 from raftkv.client.recipes.jobs.model.timetable import Timetable
-from raftkv.client.recipes.jobs.storage.label_waits import entry_for, is_label_entry
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest
 

@@ -15,6 +15,7 @@ from raftkv.client.recipes.jobs.model.job import (
     Job,
     queue_name,
 )
+from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -81,7 +82,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         return why
     if job.follows_cron:
         return await why_waiting(table, job)
-    if entry := next(filter(label_waits.is_label_entry, job.waits_for), None):
+    if entry := next(filter(is_label_entry, job.waits_for), None):
         return await _why_needing_labels(table, job, entry)
     if job.state == SUBMITTED and job.waits_for:
         return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
@@ -188,7 +189,7 @@ def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
 async def _why_needing_labels(table: JobTable, job: Job, entry: str) -> str:
     wait = label_waits.wait_of(job, entry)
     ids = await label_waits.awaited_ids(table, wait)
-    names, end = entry.removeprefix(label_waits.LABEL), "succeeded" if wait.needs_success else "ended"
+    names, end = entry.removeprefix(LABEL), "succeeded" if wait.needs_success else "ended"
     why = f"It waits until the jobs with {names} have {end}: {len(ids)} {'is' if len(ids) == 1 else 'are'} left."
     for name, state in (await table.states(ids[:NEEDED_READ])).items():
         if wait.needs_success and state in (FAILED, CANCELLED, TIMED_OUT):

@@ -23,6 +23,7 @@ from raftkv.client.recipes.jobs.model.job import (
     as_id,
     is_excluded,
 )
+from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.client.recipes.jobs.storage.label_waits import LabelWait
 from raftkv.client.recipes.jobs.storage.table import JobTable
@@ -170,7 +171,7 @@ class Progress:
         if job.state in RETRYABLE:
             self._unsuccessful[job_id], self._has_changed = job.state, True
         elif job.waits_for:
-            by_label = [label_waits.wait_of(job, each) for each in job.waits_for if label_waits.is_label_entry(each)]
+            by_label = [label_waits.wait_of(job, each) for each in job.waits_for if is_label_entry(each)]
             awaited = frozenset(job.waits_for)
             self._waiting[job_id] = _Waiting(awaited, awaited.intersection(job.needs), by_label)
             self._has_changed = True

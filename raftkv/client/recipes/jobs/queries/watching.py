@@ -11,8 +11,8 @@ from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.model.job import SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.queries.summary import Progress
-from raftkv.client.recipes.jobs.storage.label_waits import is_label_entry
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision

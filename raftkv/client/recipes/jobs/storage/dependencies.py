@@ -3,8 +3,8 @@
 from typing import Container, Iterable, Mapping, Sequence
 
 from raftkv.client.recipes.jobs.model.job import ENDED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.storage import label_waits
-from raftkv.client.recipes.jobs.storage.label_waits import is_label_entry
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.errors import InvalidRequest, JobNotFound
 

@@ -12,18 +12,17 @@ A followed job also has a key in `raftkv.followed/` until it succeeds, because a
 """
 
 import re
-from typing import Final, Iterable, Mapping, NamedTuple, Protocol, Sequence
-from urllib.parse import quote, unquote
+from typing import Final, Iterable, NamedTuple, Protocol, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, pages, read
-from raftkv.client.recipes.jobs.model.job import ENDED, NO_WORKER, SUCCEEDED, Job, as_id, as_labels
+from raftkv.client.recipes.jobs.model.job import ENDED, NO_WORKER, SUCCEEDED, Job, as_id
+from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.storage.keys import has_no_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists
 from raftkv.wire.commands import COMPARE_CREATE, EQUAL, prefix_range_end
 
-LABEL: Final = "label/"
 WAITING: Final = b"raftkv.sweeps/waiting/"
 ENTRY_VALUE: Final = b"raftkv label wait"
 REGISTERED_AT_ONCE: Final = 40
@@ -47,25 +46,6 @@ class Table(Protocol):
     async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]: ...
 
     async def write(self, old: Job, new: Job, *conditions: Compare, also: Sequence[Operation] = ()) -> Job | None: ...
-
-
-def entry_for(labels: Mapping[str, object] | None) -> list[str]:
-    """The label entry for `needs` or `follows` that stands for the jobs with these labels, as a list.
-
-    The list is empty if there are no labels.
-    """
-    pairs = sorted(as_labels(labels).items())
-    text = ",".join("=".join(quote(part, errors="surrogatepass") for part in pair) for pair in pairs)
-    return [LABEL + text] if pairs else []
-
-
-def is_label_entry(entry: str) -> bool:
-    return entry.startswith(LABEL)
-
-
-def labels_of(entry: str) -> dict[str, str]:
-    pairs = (pair.partition("=") for pair in entry.removeprefix(LABEL).split(","))
-    return {unquote(name, errors="surrogatepass"): unquote(text, errors="surrogatepass") for name, _, text in pairs}
 
 
 class LabelWait(NamedTuple):

@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs.model import job as job_model
 from raftkv.client.recipes.jobs.model.job import ENDED, NO_WORKER, QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.storage import label_waits, usage
 from raftkv.client.recipes.jobs.storage.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.storage.keys import CRON_ENTRY, CRON_LEASE_S
@@ -349,7 +350,7 @@ class JobTable(JobReader):
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.notify_dependents(new.id, new.state)
             for other in plan.follows_again:  # it may have ended before this job was registered as its waiter
-                if label_waits.is_label_entry(other):
+                if is_label_entry(other):
                     await label_waits.check(self, label_waits.wait_of(new, other))
                 elif (state := (await self.states([other]))[other]) is None or state in ENDED:
                     await self.tell(new.id, other, state)
@@ -428,11 +429,11 @@ class JobTable(JobReader):
         for needed in new.waits_for:
             if needed in before:
                 continue
-            if label_waits.is_label_entry(needed):
+            if is_label_entry(needed):
                 listed.append(Put(label_waits.wait_of(new, needed).listed_key(self.prefix), label_waits.ENTRY_VALUE))
             else:
                 added.append(Put(self.need_prefix(needed) + name, INDEXED if needed in needs else ANY_END))
-        dropped = [each for each in earlier if each not in still and not label_waits.is_label_entry(each)]
+        dropped = [each for each in earlier if each not in still and not is_label_entry(each)]
         # The waits for labels come first, so that they are written with the document and not before it.
         return listed + added, [Delete(self.need_prefix(each) + name) for each in dropped]
 
