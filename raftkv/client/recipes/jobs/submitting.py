@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.job import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded
@@ -32,13 +32,20 @@ from raftkv.client.recipes.jobs.storage.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.storage.state_index import marked
 from raftkv.client.recipes.jobs.storage.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.storage.table import BATCH_BYTES_MAX, Change, JobTable, batches
-from raftkv.client.recipes.jobs.tenants import check_tenants
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
+from raftkv.errors import (
+    InvalidRequest,
+    PermissionDenied,
+    RaftKVError,
+    RequestTooLarge,
+    TooManyOperations,
+    UserNotFound,
+)
 
+ROOT_ROLE: Final = "root"
 ID_BYTES: Final = 8
 SMALL_PAYLOAD_MAX: Final = 16 * KIB
 """The longest payload for the fast path, in characters. The document fits its limit however they are escaped."""
@@ -96,7 +103,7 @@ class Submitter:
                 _check_same(stored[job.id], job)
             elif (first := new.setdefault(job.id, job)) is not job and not first.is_same(job):
                 raise InvalidRequest(f"two different jobs of this call have the id {job.id!r}: nothing was submitted")
-        await check_tenants(self._table.kv, (job.tenant for job in new.values()))
+        await _check_tenants(self._table.kv, (job.tenant for job in new.values()))
         jobs = await self._with_waits(list(new.values()))
         self._begin_histories(jobs, held, who)
         awaited = await self._awaited_by_label(jobs)
@@ -455,3 +462,29 @@ def _check_same(existing: Job, job: Job) -> None:
             f"job {job.id!r} already exists with other arguments: submit this one with another id",
             details={"existing": job.id},
         )
+
+
+async def _check_tenants(kv: ClientOperations, tenants: Iterable[str]) -> None:
+    """Raise PermissionDenied unless each tenant is empty, the user's name, or one of the user's roles.
+
+    A user with the role root may name any tenant. The client makes this check, because to the cluster a job is only a
+    set of keys. The check prevents mistakes, but any user who may write the queue can forge a tenant.
+    """
+    others = set(tenants) - {""}
+    if not others or not (user := kv._user_name) or others == {user}:
+        return
+    roles: list[str] = []
+    with suppress(UserNotFound):
+        roles = await kv.user_get(user)
+    allowed = {user, *roles}
+    if others <= allowed or ROOT_ROLE in roles:
+        return
+    # A client can have a user name, for example from its certificate, although the cluster requires no login.
+    with suppress(PermissionDenied):
+        if not (await kv.auth_status()).enabled:
+            return
+    raise PermissionDenied(
+        f"user {user!r} may not submit jobs for tenant {min(others - allowed)!r}: "
+        f"name {' or '.join(map(repr, sorted(allowed)))}, or no tenant; "
+        "or have root grant a role of that name (`raftkv user grant-role`)"
+    )

@@ -12,6 +12,7 @@ The calling thread or task only supervises, so that it can always react to a sto
 
 import inspect
 import os
+import sys
 import threading
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
@@ -28,6 +29,7 @@ from typing import (
     Generic,
     Iterator,
     Mapping,
+    NoReturn,
     Protocol,
     Sequence,
     TypeAlias,
@@ -45,7 +47,6 @@ from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.recipes.jobs.worker.batching import Batcher, Claims, Slots, StartedJob
-from raftkv.client.recipes.jobs.worker.handler_forks import ending_children
 from raftkv.client.recipes.jobs.worker.work_call import StopEvent, WorkCall, claiming_for, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
@@ -475,7 +476,7 @@ class _Threads(Generic[C]):
         try:
             with claim:
                 try:
-                    with ending_children():
+                    with _ending_children():
                         result = self._handler(claim)
                 except BaseException as error:
                     self._check_signals(claim._async)
@@ -753,7 +754,7 @@ class _Tasks(Generic[A]):
         claiming_for.set(None)
         handling_for.set(self._call)
         try:
-            with ending_children():
+            with _ending_children():
                 called = cast(object, self._handler(claim))  # a program without a type checker can pass any function
                 result = await called if inspect.isawaitable(called) else called
             _on_returned(claim, result)
@@ -777,3 +778,43 @@ class _Tasks(Generic[A]):
 
     def _refuse(self, message: str) -> None:
         self._stop(TypeError(message))
+
+
+@contextmanager
+def _ending_children() -> Iterator[None]:
+    """A block that only the process which entered it can leave. A forked child exits at the end of the block.
+
+    A child that a handler has created with `os.fork()` must not return into the worker's loop. The claim belongs to the
+    parent, and the threads that the worker waits for do not exist in the child.
+    """
+    process_id = os.getpid()
+    try:
+        yield
+    except BaseException as error:
+        if os.getpid() != process_id:
+            _exit_child(error)
+        raise
+    if os.getpid() != process_id:
+        _exit_child(None)
+
+
+def _exit_child(error: BaseException | None) -> NoReturn:
+    """Exit with the code and the output that Python gives a program which ends with `error`.
+
+    The `atexit` functions do not run, because they belong to the parent.
+    """
+    code = 1
+    try:
+        if error is None:
+            code = 0
+        elif not isinstance(error, SystemExit):
+            sys.excepthook(type(error), error, error.__traceback__)
+        elif error.code is None or isinstance(error.code, int):
+            code = (error.code or 0) & 0xFF
+        else:
+            sys.stderr.write(f"{error.code}\n")
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(AttributeError, OSError, ValueError):  # the stream is None, broken or closed
+                stream.flush()
+    finally:
+        os._exit(code)
