@@ -104,7 +104,7 @@ def lost_in_outage(what: str, outcome: Outcome, error: RaftKVError) -> Failed:
     )
 
 
-class Holding(NamedTuple):
+class HoldingVerb(NamedTuple):
     """The common flow of `raftkv lock`, `semaphore` and `elect`, with the wording that differs between them."""
 
     variable: str

@@ -12,12 +12,12 @@ from raftkv.client.recipes.election import Leader
 from raftkv_cli import exit_codes
 from raftkv_cli.breaking import break_hold
 from raftkv_cli.call import Call
-from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
-LEAD = Holding("RAFTKV_ELECTION", "leadership", "another candidate can win")
+LEAD = HoldingVerb("RAFTKV_ELECTION", "leadership", "another candidate can win")
 
 
 def run(call: Call) -> int | None:

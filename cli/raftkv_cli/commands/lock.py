@@ -15,11 +15,11 @@ from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
 from raftkv_cli.connect import login
 from raftkv_cli.console import answers, queue_times
-from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import clock, lease_name, named_bytes, readable
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb
 
-LOCK = Holding("RAFTKV_LOCK", "the lock", "the lock is released")
+LOCK = HoldingVerb("RAFTKV_LOCK", "the lock", "the lock is released")
 
 
 def run(call: Call) -> int | None:

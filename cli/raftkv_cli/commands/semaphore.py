@@ -7,13 +7,13 @@ from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.semaphore import Entry
 from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
-from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.holding import TTL_SECONDS, HoldingVerb
 from raftkv_cli.output import lease_name, named_bytes, readable
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 
 PRIORITY_MAX = 2**31 - 1
 AMOUNT = integer_at_least(1, 2**31 - 1)
-SHARE = Holding("RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released")
+SHARE = HoldingVerb("RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released")
 
 
 def run(call: Call) -> int | None:

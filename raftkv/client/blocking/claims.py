@@ -6,14 +6,14 @@ from typing import Any, Self, cast
 from raftkv.client.blocking.verbs import Guarded
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.recipes.base.adapter import Blocking, BlockingHold, run
-from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue, _shown
+from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue, _shown
 from raftkv.common.units import Revision
 
 
-class Hold(BlockingHold):
+class ClaimBase(BlockingHold):
     """The base class of claims on items and jobs, and of the grants of a pool."""
 
-    _async: AsyncHold
+    _async: AsyncClaimBase
 
     @property
     def token(self) -> Revision:

@@ -3,14 +3,14 @@
 from contextlib import contextmanager
 from typing import Awaitable, Callable, Iterator, cast
 
-from raftkv.client.blocking.holding import Held
+from raftkv.client.blocking.holding import FencedRecipe
 from raftkv.client.recipes.base.adapter import entered, iterate, run, run_or_abandon
 from raftkv.client.recipes.election import AsyncElection, Leader, T
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
 
 
-class Election(Held):
+class Election(FencedRecipe):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
     Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and

@@ -5,7 +5,7 @@ from typing import Any, Literal, Self, cast, overload
 
 from raftkv.client.blocking.verbs import Guarded
 from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
-from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncHeld, AsyncParticipant
+from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncFencedRecipe, AsyncParticipant
 from raftkv.client.recipes.base.waiting import own_timeout
 from raftkv.common.units import Revision
 
@@ -43,10 +43,10 @@ class Participant(Blocking):
         return self._async.valid_for
 
 
-class Held(Participant):
+class FencedRecipe(Participant):
     """The base class of locks, semaphores and elections, whose holders have a fencing token."""
 
-    _async: AsyncHeld
+    _async: AsyncFencedRecipe
 
     @property
     def held(self) -> bool:
@@ -110,7 +110,7 @@ class Held(Participant):
         return run(self._async.break_hold(token))
 
 
-class Acquirable(Held):
+class Acquirable(FencedRecipe):
     """The base class of locks and semaphores, which are used like a threading.Lock."""
 
     _async: AsyncAcquirable

@@ -6,7 +6,7 @@ import threading
 from datetime import date
 from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 
-from raftkv.client.blocking.claims import Hold, WorkQueue
+from raftkv.client.blocking.claims import ClaimBase, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model.job import Job, State
@@ -21,7 +21,7 @@ from raftkv.client.recipes.jobs.worker.work_loop import HandlerResult, work
 from raftkv.common.units import Revision
 
 
-class JobClaim(Hold):
+class JobClaim(ClaimBase):
     """A worker's claim on a running job, returned by `claim` and passed to the handler of `work`.
 
     Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`

@@ -3,7 +3,7 @@
 import threading
 from typing import Mapping, Sequence, Unpack, cast
 
-from raftkv.client.blocking.claims import Hold
+from raftkv.client.blocking.claims import ClaimBase
 from raftkv.client.recipes.base.adapter import Blocking, run
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.pool import Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest, PoolSettings
@@ -11,7 +11,7 @@ from raftkv.client.sansio.requests import LiveLease
 from raftkv.common.units import Revision
 
 
-class Grant(Hold):
+class Grant(ClaimBase):
     """The resources that a pool has granted to a request; returned by `acquire`.
 
     The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it

@@ -2,12 +2,12 @@
 
 from typing import Any, Iterator
 
-from raftkv.client.blocking.claims import Hold, WorkQueue
+from raftkv.client.blocking.claims import ClaimBase, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.queue import AsyncClaim, AsyncQueue, Item, Payload
 
 
-class Claim(Hold):
+class Claim(ClaimBase):
     """A worker's claim on an item of a queue; returned by `claim`.
 
     Its `with` block acknowledges the item when it ends normally or by `sys.exit(0)`. Any other exception returns the

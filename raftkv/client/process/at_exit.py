@@ -13,7 +13,7 @@ REVOKE_S: Final = 1.0
 """The time limit for revoking the leases of all clients together. The leases also expire by themselves."""
 
 
-class Holder(Protocol):
+class LeaseKeeper(Protocol):
     """An object that keeps leases alive."""
 
     def revoke_all(self, ends_at: float) -> None:
@@ -21,7 +21,7 @@ class Holder(Protocol):
         ...
 
 
-_holders: set[Holder] = set()
+_holders: set[LeaseKeeper] = set()
 _has_finalizer = False
 """Whether the finalizer is registered in this child of multiprocessing.
 
@@ -29,7 +29,7 @@ Such a child ends with os._exit, which skips the atexit handlers.
 """
 
 
-def add(holder: Holder) -> None:
+def add(holder: LeaseKeeper) -> None:
     """Register a holder, whose leases are revoked when this process exits."""
     global _has_finalizer
     _holders.add(holder)
@@ -41,7 +41,7 @@ def add(holder: Holder) -> None:
             _has_finalizer = True
 
 
-def discard(holder: Holder) -> None:
+def discard(holder: LeaseKeeper) -> None:
     """Unregister a holder that has no leases any more."""
     _holders.discard(holder)
 

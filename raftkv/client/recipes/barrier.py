@@ -14,7 +14,7 @@ from typing import Any, Coroutine
 
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
-from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Place
+from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.names import prefix_of, printable, process_name
 from raftkv.client.recipes.base.outages import through_outages
@@ -170,7 +170,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
             self._former_keys += former
             raise
 
-    async def _join(self, arrival: _Arrival, place: Place, deadline: Deadline) -> None:
+    async def _join(self, arrival: _Arrival, place: OwnerPlace, deadline: Deadline) -> None:
         """Write this participant's key, and wait until all participants have entered. Raises NotAcquired."""
         lease, former = place.lease, arrival.former
         place.key = place.key or self._members + f"{lease.new_name()}-{self._count}".encode()
@@ -210,7 +210,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
     def _cut_off_error(self) -> NotAcquired:
         return NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
 
-    async def _withdraw(self, place: Place) -> None:
+    async def _withdraw(self, place: OwnerPlace) -> None:
         if not (place.lease.is_own and place.lease.lost.is_set()):  # ending a lost lease would revoke it
             await super()._withdraw(place)
 
@@ -229,13 +229,13 @@ class AsyncDoubleBarrier(AsyncParticipant):
         """
         await self._leave_together(*self._held(), Deadline(timeout))
 
-    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
+    async def _release(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> None:
         if waits:
             await self._leave_together(owner, place, Deadline(self._timeout))
         else:
             await self._leave(owner, place, waits=False)
 
-    async def _leave_together(self, participant: object, place: Place, deadline: Deadline) -> None:
+    async def _leave_together(self, participant: object, place: OwnerPlace, deadline: Deadline) -> None:
         await self._leave(participant, place, waits=deadline.timeout_s is None)
         what = f"the others to leave barrier {self._name!r}"
         await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
@@ -269,7 +269,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 await self._leave(*found, waits=False)
                 await self._wait_until_empty(Deadline(self._timeout))
 
-    async def _arrive(self, place: Place, former: list[bytes], deadline: Deadline) -> bool:
+    async def _arrive(self, place: OwnerPlace, former: list[bytes], deadline: Deadline) -> bool:
         """Put this participant's key once the previous round has ended. Returns False if the deadline passes first."""
         while True:
             if await self._put(place, former, missing(self._ready)):
@@ -293,7 +293,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
             if await wait_keys(self._kv, keys, until="deleted", any=True, deadline=deadline, lease=lease) is None:
                 return False
 
-    async def _put(self, place: Place, former: list[bytes], condition: Compare) -> bool:
+    async def _put(self, place: OwnerPlace, former: list[bytes], condition: Compare) -> bool:
         """Replace this participant's former keys by its current one if the condition holds. Returns whether it held.
 
         The key of a participant that was cut off may outlive its lost lease for a while. One transaction deletes that

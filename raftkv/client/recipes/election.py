@@ -14,7 +14,7 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTupl
 
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
-from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld, Place
+from raftkv.client.recipes.base.holding import TTL_S, AsyncFencedRecipe, OwnerPlace
 from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, pause_or_raise
 from raftkv.client.recipes.base.reports import is_interrupt
@@ -44,7 +44,7 @@ class Leader(NamedTuple):
     revision: Revision
 
 
-class AsyncElection(AsyncHeld):
+class AsyncElection(AsyncFencedRecipe):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
     Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and
@@ -160,7 +160,7 @@ class AsyncElection(AsyncHeld):
             if was_lost:
                 warn("%s was lost: campaigning again", self._what)
 
-    async def _until_lost(self, work: Callable[[], Awaitable[T]], place: Place) -> T:
+    async def _until_lost(self, work: Callable[[], Awaitable[T]], place: OwnerPlace) -> T:
         """Call `work` and return its result. Raises LockLost if it was cancelled because leadership was lost."""
         from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 
@@ -201,7 +201,7 @@ class AsyncElection(AsyncHeld):
             handler_mark.reset(marking)
             await wait_for_threads(running_threads(mark))  # a cancellation does not end a call of `asyncio.to_thread`
 
-    async def _resign_from(self, owner: object, place: Place, *, waits: bool) -> bool:
+    async def _resign_from(self, owner: object, place: OwnerPlace, *, waits: bool) -> bool:
         """Resign, unless `work` has already done so. Returns whether leadership had been lost before."""
         if self._holdings.of(owner) is not place:
             return place.watch.is_lost

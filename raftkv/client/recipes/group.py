@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, AsyncIterator, Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Holdings, Place
+from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace, PlacesByOwner
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
 from raftkv.client.recipes.base.outages import pause_or_raise
@@ -56,7 +56,7 @@ class AsyncGroup(AsyncParticipant):
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
         super().__init__(kv, name, "the membership in group", ttl, None, lease)
-        self._holdings = Holdings(lambda: None)  # the object is the member, whichever task or thread calls it
+        self._holdings = PlacesByOwner(lambda: None)  # the object is the member, whichever task or thread calls it
 
     async def join(self, value: Bytes = b"", *, member: Bytes = b"") -> bytes:
         """Join the group, and stay a member until `leave` or the loss of the lease.
@@ -81,7 +81,7 @@ class AsyncGroup(AsyncParticipant):
         await self._take(None, Deadline(None), partial(self._join, name, value))
         return name
 
-    async def _join(self, name: bytes, value: Bytes, place: Place, _: Deadline) -> None:
+    async def _join(self, name: bytes, value: Bytes, place: OwnerPlace, _: Deadline) -> None:
         key = place.key = self._prefix + name
         # Members may share a lease, so a key on it is this member's only if an earlier attempt may have written it.
         put = Put(key, value, lease=place.lease.id)

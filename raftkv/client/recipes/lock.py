@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
-from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, Place
+from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import (
     CANDIDATE,
     READER,
@@ -95,7 +95,7 @@ class LockQueue:
         self._mark = mark
         self._last_two = newest_entries(prefix, 2, keys_only=False)
 
-    async def join(self, value: bytes | None, place: Place, deadline: Deadline) -> None:
+    async def join(self, value: bytes | None, place: OwnerPlace, deadline: Deadline) -> None:
         """Put the owner's key with this value (None: HOST:PID), and wait until the key holds the lock.
 
         Raises NotAcquired at the deadline, and LockLost if the key or its lease is gone.
@@ -249,7 +249,7 @@ class AsyncLock(AsyncAcquirable):
             return False
         return await super()._try(owner, timeout)
 
-    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
+    async def _release(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> None:
         if place.depth == 1:
             await super()._release(owner, place, waits=waits)
         else:

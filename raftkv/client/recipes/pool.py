@@ -21,7 +21,7 @@ from raftkv.client.process.clock import lease_clock
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, new_event
 from raftkv.client.recipes.base.block import begins_block
-from raftkv.client.recipes.base.claims import AsyncHold
+from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
 from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, pause, release, through_outages
 from raftkv.client.recipes.base.reports import is_interrupt
@@ -310,7 +310,7 @@ def pool_request(row: Mapping[str, Any]) -> PoolRequest:
     )
 
 
-class AsyncGrant(AsyncHold):
+class AsyncGrant(AsyncClaimBase):
     """The resources that a pool has granted to a request; returned by `acquire`.
 
     The grant lasts until `release`, the end of its `with` block or the end of its lease, or until the cluster ends it

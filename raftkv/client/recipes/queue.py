@@ -26,7 +26,7 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Container, NamedTupl
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, start
 from raftkv.client.recipes.base.block import begins_block
-from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
+from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX as PRIORITY_MAX
 from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
@@ -199,7 +199,7 @@ class DroppedClaims:
                     return
 
 
-class AsyncClaim(AsyncHold):
+class AsyncClaim(AsyncClaimBase):
     """A worker's claim on an item of a queue; returned by `claim`.
 
     Its `with` block acknowledges the item when it ends normally or by `sys.exit(0)`. Any other exception returns the

@@ -12,7 +12,7 @@ import json
 from typing import Any, NamedTuple
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
-from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, Place
+from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import delete_overwritten, entries_before, is_entry, is_overwritten
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.outages import through_outages
@@ -212,7 +212,7 @@ class AsyncSemaphore(AsyncAcquirable):
                 f"semaphore {name!r} now has a capacity of {capacity}: a weight of {self._weight} cannot fit"
             )
 
-    async def _join(self, place: Place, deadline: Deadline) -> None:
+    async def _join(self, place: OwnerPlace, deadline: Deadline) -> None:
         """Join the queue and wait for a share. Raises NotAcquired and LockLost."""
         lease = place.lease
         place.key = place.key or self._prefix + b"h/" + lease.new_name().encode()
@@ -236,14 +236,14 @@ class AsyncSemaphore(AsyncAcquirable):
                 details={"name": self._prefix[:-1]},
             )
 
-    def _waiting_key(self, place: Place) -> bytes:
+    def _waiting_key(self, place: OwnerPlace) -> bytes:
         return self._prefix + b"q/" + place.key[len(self._prefix) + 2 :]
 
-    async def _withdraw(self, place: Place) -> None:
+    async def _withdraw(self, place: OwnerPlace) -> None:
         """Leave the queue. The waiter's key is deleted separately if it is on the caller's lease, which stays."""
         try:
             if place.key and not place.token and not place.lease.is_own:
-                waiting = Place(place.lease)
+                waiting = OwnerPlace(place.lease)
                 waiting.key = self._waiting_key(place)
                 # The waiter's key goes first, so that a move still in flight cannot write the holder's key later.
                 await waiting.leave()

@@ -264,7 +264,7 @@ class Borrower:
         self.is_over = False
 
 
-class Place:
+class ConnectionPlace:
     """A slot of the pool, which holds at most one connection to an address."""
 
     __slots__ = ("borrower", "connection", "is_new", "since", "thread_id")
@@ -319,11 +319,11 @@ class Pool:
         self._clock = clock
         # Use `with` on the lock itself: `with` on a Condition can be interrupted between acquiring and releasing.
         self._lock = SignalSafeLock()
-        self._places: dict[str, list[Place]] = {}
+        self._places: dict[str, list[ConnectionPlace]] = {}
         self._waiters: dict[Waiter, None] = {}  # the oldest first
         self._closed = False
 
-    def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> Place | None:
+    def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> ConnectionPlace | None:
         """The fast path of `borrow`: take a place whose connection was used recently. Returns None if there is none."""
         now = self._clock()
         with self._lock:
@@ -358,7 +358,7 @@ class Pool:
         *,
         connect_timeout_s: float,
         deadline: float,
-    ) -> Place:
+    ) -> ConnectionPlace:
         """Borrow a place with a connection that works, as far as the client can tell.
 
         The place stays borrowed until `give_back`, or until the borrower is over. Raises Unreachable, ClusterMismatch
@@ -382,7 +382,7 @@ class Pool:
             raise
         return place
 
-    def give_back(self, place: Place) -> None:
+    def give_back(self, place: ConnectionPlace) -> None:
         """Return a place to the pool. Its connection is closed if it cannot be reused."""
         with self._lock:
             connection = place.connection
@@ -421,10 +421,10 @@ class Pool:
             if place.connection is not None:
                 place.connection.close()
 
-    def _all_places(self) -> list[Place]:
+    def _all_places(self) -> list[ConnectionPlace]:
         return [place for places in self._places.values() for place in places]
 
-    def _take(self, borrower: Borrower, address: str, deadline: float) -> Place:
+    def _take(self, borrower: Borrower, address: str, deadline: float) -> ConnectionPlace:
         """Wait for a free place for the address and take it. A place with a reusable connection is preferred."""
         with self._lock:
             places = self._places.setdefault(address, [])
@@ -437,7 +437,7 @@ class Pool:
                         waiter = self._add_waiter(borrower, address)
                     free = [place for place in places if place.is_free]
                     if not free and len(places) < self._connections_max:
-                        places.append(Place())
+                        places.append(ConnectionPlace())
                         continue
                     if free and (waiter is None or waiter in self._next_waiters(address)):
                         place = ([place for place in free if place.is_ready] or free)[0]
@@ -513,7 +513,7 @@ class Pool:
             return True
         return connection.is_alive(monotonic() + connect_timeout_s)
 
-    def _exhausted_error(self, address: str, places: list[Place]) -> DeadlineExceeded:
+    def _exhausted_error(self, address: str, places: list[ConnectionPlace]) -> DeadlineExceeded:
         longest = min(places, key=lambda place: place.since)
         return DeadlineExceeded(
             f"all {self._connections_max} connections to {address} stayed borrowed until the deadline; the longest for "

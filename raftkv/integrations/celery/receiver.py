@@ -61,7 +61,7 @@ def part(name: str) -> bytes:
     return quote(name, safe="@:").encode()
 
 
-class Holding(Protocol):
+class ChannelMessages(Protocol):
     """The messages of one channel. puller.py implements it."""
 
     held: dict[str, KeyValue]
@@ -81,7 +81,7 @@ class Delivery(NamedTuple):
     tag: str
     token: tuple[str, int] | None = None
     """The key that exists while the message is held, and its create revision."""
-    puller: Holding | None = None
+    puller: ChannelMessages | None = None
 
 
 Deliver = Callable[[Delivery | BaseException], None]
@@ -107,7 +107,7 @@ class Receiver:
         self._ttl_s = ttl_s
         self._generation = fork.generation()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._pullers: list[Holding] = []
+        self._pullers: list[ChannelMessages] = []
         self._subscriptions: dict[str, asyncio.Task[None]] = {}
         self._valid_until = 0.0
         self._kept: tuple[LeaseProcess, Row] | None = None
@@ -152,7 +152,7 @@ class Receiver:
         except (RaftKVError, TimeoutError):
             self._ended.cancel()  # other workers move the messages back when the lease has ended
 
-    def add(self, puller: Holding) -> None:
+    def add(self, puller: ChannelMessages) -> None:
         """Register a puller, whose `finish` is called when the connection ends."""
         self._pullers.append(puller)
 

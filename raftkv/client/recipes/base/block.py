@@ -19,7 +19,7 @@ CANCELLED_WAIT_S: Final = 1.0
 """How long a task that is cancelled again still waits in `free_eventually`, since its client may be closed next."""
 
 
-class Holding(Protocol):
+class Releasable(Protocol):
     """Something that is held, and is released at the end of its `async with` block."""
 
     async def __aenter__(self) -> Any: ...
@@ -30,7 +30,7 @@ class Holding(Protocol):
 
 
 P = ParamSpec("P")
-H = TypeVar("H", bound=Holding)
+H = TypeVar("H", bound=Releasable)
 
 
 class Block(Coroutine[Any, Any, H], Generic[H]):

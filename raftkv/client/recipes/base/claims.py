@@ -93,7 +93,7 @@ def _shown(hold: Any) -> str:
     return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if is_held else 'lost'}>"
 
 
-class AsyncHold:
+class AsyncClaimBase:
     """The base class of claims on items and jobs, and of the grants of a pool."""
 
     __reduce__ = refuse_pickle

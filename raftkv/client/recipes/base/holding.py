@@ -147,7 +147,7 @@ async def revoke(lease: LeaseHandle) -> None:
             raise
 
 
-class Place:
+class OwnerPlace:
     """One owner's place in a recipe: its key and the lease of that key, both while it waits and while it holds."""
 
     def __init__(self, lease: LeaseHandle) -> None:
@@ -243,7 +243,7 @@ def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
     raise cls(f"{what} could not be acquired: {cause}", details=error.details) from error
 
 
-class Holdings:
+class PlacesByOwner:
     """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
 
     A task or thread holds only what it has acquired itself, with one exception: a caller that has never tried to
@@ -256,7 +256,7 @@ class Holdings:
 
     def __init__(self, caller_id: Callable[[], object]) -> None:
         self.caller_id = caller_id
-        self._held: dict[object, Place] = {}
+        self._held: dict[object, OwnerPlace] = {}
         self._blocks: dict[object, int] = {}
         """How many `with` blocks each owner is in."""
         self._owners: WeakSet[object] = WeakSet()
@@ -269,12 +269,12 @@ class Holdings:
             self._owners.add(caller)
         return caller
 
-    def of(self, owner: object) -> Place | None:
+    def of(self, owner: object) -> OwnerPlace | None:
         """The place that this owner holds in this process, or None."""
         held = self._held.get(owner)
         return None if held is None or held.lease.is_inherited else held
 
-    def take_lost(self, owner: object) -> Place | None:
+    def take_lost(self, owner: object) -> OwnerPlace | None:
         """Remove and return the owner's place if it is lost, so that the owner can acquire again.
 
         Inside a `with` block the place is kept, because the end of the block has to report the loss.
@@ -284,7 +284,7 @@ class Holdings:
             return None
         return self._held.pop(owner, None)
 
-    def find(self) -> tuple[object, Place] | None:
+    def find(self) -> tuple[object, OwnerPlace] | None:
         """Return the caller and its place, or None if it holds nothing.
 
         A caller that has never tried to acquire anything gets the only owner and its place, if there is exactly one.
@@ -302,7 +302,7 @@ class Holdings:
         """The end of the error message "... is not held by"."""
         return "this thread or task, but by another one" if self._held else "this object"
 
-    def add(self, owner: object, held: Place) -> None:
+    def add(self, owner: object, held: OwnerPlace) -> None:
         """Record the owner's place, and forget the places that were inherited from a parent process."""
         for other, inherited in list(self._held.items()):
             if inherited.lease.is_inherited:
@@ -318,7 +318,7 @@ class Holdings:
         caller = self.caller_id()
         self._blocks[caller] = self._blocks.get(caller, 0) + 1
 
-    def exit_block(self) -> tuple[object, Place] | None:
+    def exit_block(self) -> tuple[object, OwnerPlace] | None:
         """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
 
         Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The block
@@ -387,7 +387,7 @@ class AsyncParticipant(PickledByArguments):
         self._ttl = ttl
         self._timeout = timeout
         self._lease = lease
-        self._holdings = Holdings(Thread.current if is_blocking(kv) else _current_task)
+        self._holdings = PlacesByOwner(Thread.current if is_blocking(kv) else _current_task)
 
     @property
     def lost(self) -> "asyncio.Event":
@@ -413,21 +413,21 @@ class AsyncParticipant(PickledByArguments):
         """
         return self._held()[1].watch.valid_for
 
-    def _held(self) -> tuple[object, Place]:
+    def _held(self) -> tuple[object, OwnerPlace]:
         """Return the owner and its place. Raises NotHeld if there is none."""
         found = self._holdings.find()
         if found is None:
             raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
         return found
 
-    def _owned(self) -> Place:
+    def _owned(self) -> OwnerPlace:
         """Return the caller's place. Raises NotHeld if there is none, and also in a forked child."""
         place = self._held()[1]
         place.lease.check_process()
         return place
 
     async def _take(
-        self, owner: object, deadline: Deadline, join: Callable[[Place, Deadline], Awaitable[None]]
+        self, owner: object, deadline: Deadline, join: Callable[[OwnerPlace, Deadline], Awaitable[None]]
     ) -> Revision:
         """Acquire a place, and return its token. Whenever this raises, it has left the place.
 
@@ -438,8 +438,8 @@ class AsyncParticipant(PickledByArguments):
         kv, what = self._kv, self._what
         deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
 
-        async def acquire(lease: LeaseHandle) -> Place:
-            place = Place(lease)
+        async def acquire(lease: LeaseHandle) -> OwnerPlace:
+            place = OwnerPlace(lease)
             try:
                 while True:
                     try:
@@ -481,7 +481,7 @@ class AsyncParticipant(PickledByArguments):
         self._holdings.add(owner, place)
         return place.token
 
-    async def _withdraw(self, place: Place) -> None:
+    async def _withdraw(self, place: OwnerPlace) -> None:
         """Leave a place that was not acquired."""
         await place.leave()
 
@@ -491,7 +491,7 @@ class AsyncParticipant(PickledByArguments):
                 f"this thread or task already holds {self._what} through this object: {self._held_advice}"
             )
 
-    async def _leave(self, owner: object, place: Place, *, waits: bool = True) -> bool:
+    async def _leave(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> bool:
         """Give up a place, and return whether it had been lost before. With `waits`, wait for an outage to end."""
         place.lease.check_owner()
         lease, valid_s = place.lease, place.lease.valid_for
@@ -510,7 +510,7 @@ class AsyncParticipant(PickledByArguments):
             place.watch.lose()
         return was_lost
 
-    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
+    async def _release(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> None:
         """Give up a place, as the end of a `with` block does. Raises LockLost if it had been lost before."""
         if await self._leave(owner, place, waits=waits):
             raise LockLost(f"{self._what} was lost before it was released")
@@ -526,7 +526,7 @@ class AsyncParticipant(PickledByArguments):
                 raise
 
 
-class AsyncHeld(AsyncParticipant):
+class AsyncFencedRecipe(AsyncParticipant):
     """The base class of locks, semaphores and elections, whose holders have a fencing token."""
 
     _reuses_lease = True
@@ -609,7 +609,7 @@ class AsyncHeld(AsyncParticipant):
         return False
 
 
-class AsyncAcquirable(AsyncHeld):
+class AsyncAcquirable(AsyncFencedRecipe):
     """The base class of locks and semaphores, which are used like a threading.Lock."""
 
     @overload

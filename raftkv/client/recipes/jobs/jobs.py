@@ -24,7 +24,7 @@ from typing import (
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations, let_tasks_run, new_event
 from raftkv.client.recipes.base.block import begins_block, free_eventually
-from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
+from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
@@ -51,7 +51,7 @@ from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
 from raftkv.client.recipes.jobs.worker import drain as drains
 from raftkv.client.recipes.jobs.worker.batching import Batcher, Slots, StartedJob
 from raftkv.client.recipes.jobs.worker.choice import JobChoice
-from raftkv.client.recipes.jobs.worker.claiming import Held, JobClaimer
+from raftkv.client.recipes.jobs.worker.claiming import JobClaimer, UnreportedClaim
 from raftkv.client.recipes.jobs.worker.drain import DrainedMachine
 from raftkv.client.recipes.jobs.worker.registry import Worker, WorkerTable
 from raftkv.client.recipes.jobs.worker.reporting import Report, Reporter
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     import asyncio
 
 
-class AsyncJobClaim(AsyncHold):
+class AsyncJobClaim(AsyncClaimBase):
     """A worker's claim on a running job, returned by `claim` and passed to the handler of `work`.
 
     Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`
@@ -107,7 +107,7 @@ class AsyncJobClaim(AsyncHold):
         """The job as it was when it started."""
         self.rank: int = started.rank
         """The number of this worker among the job's workers, from 0."""
-        self._held = jobs._claimer.held[self.id, self.token] = Held(started.lease, batcher=batcher)
+        self._held = jobs._claimer.held[self.id, self.token] = UnreportedClaim(started.lease, batcher=batcher)
         jobs._shared_lease.tokens.add((self.id, self.token))
 
     @property

@@ -60,7 +60,7 @@ Workers that are between two jobs may be missing from the count.
 
 
 @dataclass
-class Held:
+class UnreportedClaim:
     """A claim of this worker that it has not reported on yet."""
 
     lease: LeaseHandle
@@ -112,7 +112,7 @@ class JobClaimer:
         self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker), self._drained_key)
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
-        self.held: dict[tuple[str, Revision], Held] = {}
+        self.held: dict[tuple[str, Revision], UnreportedClaim] = {}
         """The claims that are not reported yet, by job id and token.
 
         The token alone would not be unique, because the claims of one batch share it.

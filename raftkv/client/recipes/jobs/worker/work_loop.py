@@ -38,7 +38,7 @@ from typing import (
 )
 
 from raftkv.client.recipes.base.adapter import ClientOperations, run
-from raftkv.client.recipes.base.block import Holding
+from raftkv.client.recipes.base.block import Releasable
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
 from raftkv.client.recipes.base.idle_workers import wake_workers
@@ -63,7 +63,7 @@ HandlerResult: TypeAlias = str | bytes | float | Mapping[Any, object] | Sequence
 """What a handler returns. It is not `object`, so that type checkers refuse coroutines and generators."""
 
 
-class _AsyncClaim(Holding, Protocol):
+class _AsyncClaim(Releasable, Protocol):
     """What a worker needs of AsyncJobClaim. That class cannot be imported here, because jobs.py imports this module."""
 
     _stopping: "asyncio.Event"
