@@ -27,7 +27,6 @@ from raftkv.client.sansio.requests import draw
 from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_handshake_error
 from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import TlsConnector
-from raftkv.common.thread_frames import innermost_frames
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.wire.commands import Answer, Command
 
@@ -246,7 +245,6 @@ class BlockingConnection:
         self._socket.sendall(data)
 
 
-STACK_FRAMES_MAX: Final = 12
 OVERTAKE_S: Final = 0.05
 RECHECK_S: Final = 0.5
 """A waiting thread checks again after this time, because an interrupted call may have failed to wake it."""
@@ -515,18 +513,8 @@ class Pool:
 
     def _exhausted_error(self, address: str, places: list[ConnectionPlace]) -> DeadlineExceeded:
         longest = min(places, key=lambda place: place.since)
+        names = [thread.name for thread in threading.enumerate() if thread.ident == longest.thread_id]
         return DeadlineExceeded(
             f"all {self._connections_max} connections to {address} stayed borrowed until the deadline; the longest for "
-            f"{self._clock() - longest.since:.1f} s, by a thread that is at:\n{_stack(longest.thread_id)}"
+            f"{self._clock() - longest.since:.1f} s, by the thread {names[0] if names else longest.thread_id}"
         )
-
-
-def _stack(thread_id: int) -> str:
-    """Format the stack of a thread, innermost call first. Avoids the traceback module, whose import takes 1 ms."""
-    frame = innermost_frames().get(thread_id)
-    lines: list[str] = []
-    while frame is not None and len(lines) < STACK_FRAMES_MAX:
-        code = frame.f_code
-        lines.append(f"  {code.co_filename}:{frame.f_lineno} in {code.co_name}")
-        frame = frame.f_back
-    return "\n".join(lines)

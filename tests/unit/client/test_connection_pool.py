@@ -205,7 +205,7 @@ def test_an_exhausted_pool_names_the_borrower(pool, first):
     one, other = borrow(pool, first), borrow(pool, first)
     with pytest.raises(DeadlineExceeded, match="all 2 connections") as raised:
         borrow(pool, first, seconds=0.05)
-    assert "test_an_exhausted_pool_names_the_borrower" in raised.value.message
+    assert raised.value.message.endswith(f"by the thread {threading.current_thread().name}")
     assert raised.value.may_have_happened is False
     for loan in (one, other):
         loan.__exit__()
