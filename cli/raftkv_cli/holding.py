@@ -5,7 +5,7 @@ import signal
 import threading
 from typing import Callable, Mapping, NamedTuple, Protocol
 
-from raftkv.client.blocking.holding import Held
+from raftkv.client.blocking.holding import FencedRecipe
 from raftkv.errors import LockLost, NotHeld, RaftKVError
 from raftkv_cli import exit_codes, leftovers
 from raftkv_cli.breaking import BREAK
@@ -123,7 +123,7 @@ class HoldingVerb(NamedTuple):
     def run(
         self,
         call: Call,
-        held: Held,
+        held: FencedRecipe,
         what: str,
         acquire: Callable[[float | None], object],
         release: Callable[[], None],
