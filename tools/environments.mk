@@ -24,7 +24,7 @@ torch: $(TORCH)/.installed $(TORCHFT)/.installed
 
 # This needs only pip, so it runs beside the installation of the rest.
 $(TORCH)/.unpacked: | venv
-	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	nice $(BIN)/pip install $(PIP_OPTIONS) --no-compile --no-warn-conflicts --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
 	@touch $@
 
 # Most of its modules are never imported, so only the others are compiled.

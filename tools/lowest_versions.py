@@ -6,7 +6,7 @@ import re
 import tomllib
 from pathlib import Path
 
-APART = ("dev", "torch", "airflow", "prefect", "dagster")
+APART = ("test", "dev", "torch", "airflow", "prefect", "dagster")
 REQUIREMENT = re.compile(r"([A-Za-z0-9._-]+)>=([0-9.]+)")
 
 project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]

@@ -1081,7 +1081,7 @@ def surface(like):
             "release": importlib.import_module("raftkv").__version__,
             "library": {"paths": found.paths, "types": found.types},
             "entry_points": entry_points(),
-            "extras": " ".join(sorted({*PACKAGING["optional-dependencies"]} - {"dev"})),
+            "extras": " ".join(sorted({*PACKAGING["optional-dependencies"]} - {"test", "dev"})),
             "chart": chart_values(),
             "torch": torch_options(like["torch"]),
             "command_line": {

@@ -19,7 +19,10 @@ from raftkv_jepsen.machines.ports import PortReservations
 from tests.orchestrators.programs import PAGE, Airflow, Dagster, Prefect, Program, example
 from tests.replay import PROJECT
 
-EXTRAS = set(tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]) - {"dev"}
+EXTRAS = set(tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["optional-dependencies"]) - {
+    "test",
+    "dev",
+}
 # What the manual installs beside an extra. torch is the release of the other tests.
 BESIDE = {"opentelemetry": ["opentelemetry-sdk"], "torch": ["torch==2.13.0"]}
 PROGRAMS = {"airflow": Airflow, "prefect": Prefect, "dagster": Dagster}
