@@ -468,6 +468,8 @@ class Oracle:
             yield not any(host.is_up and host.suits(spec) for host in hosts.values())
         if says(".*, but no (?:available )?worker with its resources asks for a job"):
             yield not able
+        if names := says("Not answering: (.*)"):
+            yield not any(hosts[name].is_up for name in names)
         if names := says("Drained: (.*)"):
             yield all(hosts[name].is_drained for name in names)
         if names := says("Its last attempt was told to stop, but has not ended yet on (.*)"):

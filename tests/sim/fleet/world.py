@@ -21,6 +21,7 @@ import pytest
 from raftkv.client.client import AsyncClient
 from raftkv.client.recipes.jobs.fleet import machine as machine_module
 from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.errors import LeaseNotFound
 from raftkv.testing import Cluster
 from raftkv_cli.job_work import attempt as attempt_module
@@ -221,6 +222,7 @@ class World:
             self.killed.remove(process)
         resources = host.amounts | ({"gpu_model": host.model} if host.model else {})
         self.note(f"{host.name} starts with {resources} for {', '.join(host.queues)}")
+        resources |= RUNS_COMMANDS
         machine = Machine(kv, host.queues, name=name, resources=resources, pool=POOL if self.pool else "", ttl=TTL_S)
         setup = Setup(host.name, name, "logs", Path(), {}, GRACE_S, "", stopping, say=lambda text: None)
 

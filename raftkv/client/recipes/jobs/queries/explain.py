@@ -19,6 +19,7 @@ from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.placement.avoidance import listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
+from raftkv.client.recipes.jobs.placement.records import is_silent, read_machines
 from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, RUNNING_TABLE
 from raftkv.client.recipes.jobs.storage.runs import read_runs
@@ -62,20 +63,26 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         if job.resources and not able:
             return f"No worker has what it needs: {', '.join(map(_shown_resource, job.resources.items()))}."
         drained = sorted({worker.machine for worker in able} & drains.keys())
-        able = [worker for worker in able if worker.machine not in drained]
+        # A machine of `job work` stays registered for its whole TTL after it has failed.
+        present = {record.name for record in (await read_machines(kv, prefix)).values()}
+        answering = {worker.machine for worker in able if not is_silent(worker.name, worker.resources, present)}
+        silent = sorted({worker.machine for worker in able}.difference(answering, drained))
+        able = [worker for worker in able if worker.machine not in (*drained, *silent)]
         avoided = avoided_among(able, job, failures)
         idle = [worker for worker in able if not worker.jobs]
         # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
         polling = sum(worker.is_set_aside and worker.machine not in avoided for worker in idle)
-        census = await others.census(job.resources, without=avoided if job.attempt else ())
+        census = await others.census(job.resources, without={*silent, *(avoided if job.attempt else ())})
         workers = await _workers_for(table, job, census)
         workers = workers._replace(total=workers.total + polling)
         (before,) = await read(
             kv, Range(prefix + QUEUED_TABLE, prefix + QUEUED_TABLE + queue_name(job), count_only=True)
         )
-        is_one_left_out = drained or (avoided and job.attempt) or any(worker.machine in avoided for worker in idle)
+        is_one_left_out = drained or silent or (avoided and job.attempt) or any(one.machine in avoided for one in idle)
         why = _why_queued(job, before.count, workers, "available " if is_one_left_out else "")
-        return why + failures.explain(job, avoided) + (f" Drained: {listed_machines(drained)}." if drained else "")
+        absent = {"Drained": drained, "Not answering": silent}
+        why += failures.explain(job, avoided)
+        return why + "".join(f" {state}: {listed_machines(names)}." for state, names in absent.items() if names)
     if job.follows_cron:
         return await why_waiting(table, job)
     if job.state == SUBMITTED and job.every:

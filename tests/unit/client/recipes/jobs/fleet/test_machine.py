@@ -7,6 +7,7 @@ import pytest
 
 from raftkv import InvalidRequest, NewJob, PoolNotFound
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.errors import JobState, NotAcquired
 from raftkv.wire.alarms import NOSPACE
@@ -423,3 +424,15 @@ async def test_a_stopped_machine_costs_no_attempt_although_its_peer_fails_first(
     assert (back.state, back.attempt, back.failed_on) == ("queued", 0, [])
     await site.until(lambda: len(site.runs) == 4)
     assert (await site.runs[-1].started.claim.fail("a real failure")).state == "failed"
+
+
+@in_virtual_time
+async def test_a_machine_that_has_failed_is_not_called_busy(site):
+    await with_machines(site, "a", resources=GPUS | RUNS_COMMANDS)
+    await site.jobs.submit_all([job("running", gpu=8), job("waiting", gpu=8)])
+    await site.until(lambda: site.running)
+    await site.kill("a")
+    await asyncio.sleep(15)
+    assert await site.jobs.explain("waiting") == (
+        "It is the next one, but no available worker with its resources asks for a job. Not answering: a."
+    )
