@@ -56,6 +56,15 @@ POOL_WRITES: Final = frozenset(
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
+# Why a request waits. The placers of job queues compare these texts, so they must not change.
+FITS: Final = "granted now"
+TOO_LARGE: Final = "larger than the pool"
+BELOW_THRESHOLD: Final = "below the threshold"
+OVER_QUOTA: Final = "over the quota of its tenant"
+BEHIND_OWN: Final = "behind an earlier request of its tenant"
+HEAD: Final = "first in line, does not fit yet"
+BEHIND: Final = "behind another one"
+
 # Why the latest start of a request is unknown.
 NO_RUN_LIMIT: Final = "no_run_limit"
 TOO_MANY_REQUESTS: Final = "too_many_requests"

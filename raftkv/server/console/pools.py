@@ -18,8 +18,7 @@ from raftkv.client.recipes.pool import (
 )
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
-from raftkv.server.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE
-from raftkv.wire.pools import request_key
+from raftkv.wire.pools import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE, request_key
 
 WAITING_SHOWN_MAX: Final = 200
 EXPLAINED_MAX: Final = 10

@@ -243,7 +243,7 @@ class World:
         host.worker = None
 
     async def kill(self, host: Host) -> None:
-        """Cut the power of the machine. The cluster is told nothing."""
+        """Cut the power of the machine. The cluster gets no message."""
         worker, host.worker, host.killed_until = host.worker, None, self.loop.now + TTL_S
         self.note(f"{host.name} loses power")
         self.cluster.disconnect(worker.kv)

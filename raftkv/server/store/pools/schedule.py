@@ -45,15 +45,8 @@ from raftkv.server.store.pools.model import (
     weight_milli,
 )
 from raftkv.server.store.pools.requests import Requests
+from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
-
-FITS: Final = "granted now"
-TOO_LARGE: Final = "larger than the pool"
-BELOW_THRESHOLD: Final = "below the threshold"
-OVER_QUOTA: Final = "over the quota of its tenant"
-BEHIND_OWN: Final = "behind an earlier request of its tenant"
-HEAD: Final = "first in line, does not fit yet"
-BEHIND: Final = "behind another one"
 
 BACKFILL_DEPTH = 16  # a rule of apply: another value needs a new format
 _MILLI_POINT: Final = HOUR_MS // MILLI  # in the unit of Line.place

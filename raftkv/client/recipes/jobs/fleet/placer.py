@@ -35,7 +35,7 @@ WRITES_MAX: Final = 100
 """The most writes of offers and refusals in one transaction."""
 POOL_READ_S: Final = 10.0
 """How often the placer reads which resources and machines the pool has."""
-GATHER_S: Final = 0.25
+ROOM_HELD_S: Final = 0.25
 """On a machine with several queues, a job must have had its room this long before it asks the pool.
 
 Meanwhile the other placers make their offers, so that the turns decide who gets the room.
@@ -183,12 +183,12 @@ class _Placer:
                 is_asked = wanted[one.kind] + asking[one.kind] < len(present.get(one.kind.id, ()))
                 if (
                     is_asked
-                    or now >= since + GATHER_S
+                    or now >= since + ROOM_HELD_S
                     or all(len(fleet.machines[at].queues) == 1 for at in one.machines)
                 ):
                     asking[one.kind] += 1
                 else:
-                    asyncio.get_running_loop().call_later(since + GATHER_S - now, self._changed.set)
+                    asyncio.get_running_loop().call_later(since + ROOM_HELD_S - now, self._changed.set)
             elif one.offer.grant is not None and one.fits_now:
                 del without_room[one.offer.grant]
         self._room_since = room_since

@@ -17,7 +17,7 @@ from raftkv.client.recipes.jobs.model.job import (
 )
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
-from raftkv.client.recipes.jobs.placement.avoidance import listed_machines
+from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.placement.records import is_silent, read_machines
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -30,7 +30,6 @@ from raftkv.client.recipes.jobs.worker.registry import Census, WorkerTable, avoi
 from raftkv.client.sansio.txn import Range
 
 NEEDED_READ: Final = 50
-NAMES_LISTED: Final = 10
 RUNNING_READ: Final = 1_000
 """If more jobs are running, every claim counts as a busy worker, even one that still waits for other workers."""
 

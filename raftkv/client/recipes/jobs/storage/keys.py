@@ -30,8 +30,8 @@ No other file spells the name of a table or of a key. entries.py says which of t
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they delay no later attempt, and do not wait for a previous worker.
 
-Every claim writes `u`, although it matters only if the claim is taken from a live worker. Whoever takes it could not
-write the key instead: members and clients of earlier releases, which also end attempts, would not do so.
+Every claim writes `u`, although it matters only if an attempt is ended while its worker lives. The key cannot be
+written at that end instead: members and clients of earlier releases, which also end attempts, would not write it.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re

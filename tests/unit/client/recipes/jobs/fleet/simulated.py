@@ -70,7 +70,7 @@ class Site:
         run.limit.reschedule(self.world.now)
 
     async def kill(self, name):
-        """As SIGKILL does: the cluster is told nothing."""
+        """As SIGKILL does: the cluster gets no message."""
         _, kv, task = self.machines.pop(name)
         self.world.cluster.disconnect(kv)
         for run in self.running:
