@@ -11,7 +11,8 @@ compete for room in the order in which the pool would grant them:
 3. That job *keeps its turn* before all shares of its class once room is idle for it, or once it waits for something
    that shares do not measure. Otherwise the jobs whose end it waits for would lower the shares of their tenants, who
    would take the room back. So does a job that has a grant, or has its room and waits for one. Such jobs go by when
-   they began to keep their turn.
+   they began to keep their turn. A job does not begin to keep it while one of its machines has room reserved for an
+   earlier job of its owner and class that does not keep its turn, because it would overtake that job.
 4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
    passes over for another reason, takes no room either, unless it keeps its turn.
 """
@@ -96,6 +97,8 @@ class PoolTurns(Turns):
         self._heaps: dict[str | None, list[Head]] = {}
         self._lines: dict[Kind, object] = {}
         self._reserving: set[object] = set()
+        self._reserved_in_turn: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        """By owner and class: the machines that reserve room for jobs which do not keep their turn."""
         self._closed: set[object] = set()
         self._asking: Counter[object] = Counter()
         self._is_settled = True
@@ -189,10 +192,16 @@ class PoolTurns(Turns):
             self._reserving.add(line)
         if keeps_turn and self._is_settled and not is_kept(offer.turn):
             return placement._replace(offer=offer._replace(turn=kept_turn(offer.turn, self._revision)))
+        if not placement.fits_now and not is_kept(offer.turn):
+            self._reserved_in_turn[kind.owner, kind.priority_class].update(placement.machines)
         return placement
 
     def _keeps_turn(self, placement: Placement, demand: Mapping[str, int]) -> bool:
         """Rule 3, for the first job of a line."""
+        kind = placement.kind
+        reserved = self._reserved_in_turn[kind.owner, kind.priority_class]
+        if reserved and not reserved.isdisjoint(self._fleet.able(kind)):
+            return False
         if not self._pool.settings.get("share"):
             return True  # the lines take turns, as their requests would by age
         counted = {name: amount for name, amount in placement.offer.amounts.items() if name in demand}

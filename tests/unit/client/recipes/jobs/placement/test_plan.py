@@ -7,7 +7,9 @@ from random import Random
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
 from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, Turns, plan
-from raftkv.client.recipes.jobs.placement.records import Kind, MachineRecord
+from raftkv.client.recipes.jobs.placement.pool_turns import Answers, PoolTurns, is_kept, turn_in_pool
+from raftkv.client.recipes.jobs.placement.records import TURN_START, Kind, MachineRecord
+from raftkv.client.recipes.pool import PoolInfo
 
 SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
 WISHES = [{}, {"cpu": 6}, {"gpu": 1}, {"gpu": 4, "cpu": 8}, {"gpu": 8}, {"gpu": 2, "model": "t4"}, {"gpu": 16}]
@@ -131,3 +133,26 @@ def test_a_job_without_gpus_takes_the_cores_that_the_fewest_gpus_need():
     idle = {"cpu": 16, "gpu": 2}
     machines = [(idle, idle), gpu_machine("t4", 8, 0), gpu_machine("t4", 8, 7), ({"cpu": 16}, {"cpu": 16})]
     assert {tuple(chosen) for chosen in chosen_in_any_order(machines, [{"cpu": 16}] * 6)} == {(3, 1, 1, 1, 0, 2)}
+
+
+def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
+    """Another queue takes a GPU that the gang needs. The later job lacks only the memory that the gang reserves."""
+    t4, a100 = ({"gpu": 4, "mem_gb": 64, "gpu_model": model} for model in ("t4", "a100"))
+    free = [(t4, 4), (t4, 2), (a100, 0)]
+    machines = {n: machine(n, size, {"gpu": gpus, "mem_gb": 64}) for n, (size, gpus) in enumerate(free)}
+    fleet = Fleet(machines | {1: machines[1]._replace(promised=[((TURN_START, -1), {"gpu": 1})])})
+    pool = PoolInfo("p", {"gpu": 12}, {}, 0, 0, {"classes": {}, "quotas": {}, "share": True})
+    gang = kind({"gpu": 2, "mem_gb": 32}, workers=2)._replace(tenant="ann")
+
+    def keepers(tenant):
+        later = kind({"gpu": 1, "mem_gb": 60, "gpu_model": "t4"})._replace(tenant=tenant)
+        candidates = {
+            each: [Candidate(turn_in_pool((TURN_START, 0, age), each, pool), name, awaits_grant=True)]
+            for age, (name, each) in enumerate({"gang": gang, "later": later}.items())
+        }
+        placements = plan(fleet, candidates, {}, PoolTurns(fleet, pool, [], Answers({}, {}, {}, set()), 7))
+        assert [(one.offer.job_id, one.fits_now) for one in placements] == [("gang", False), ("later", False)]
+        return [one.offer.job_id for one in placements if is_kept(one.offer.turn)]
+
+    assert keepers("ann") == []
+    assert keepers("bob") == ["later"]
