@@ -28,7 +28,7 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 4. STOPS. An attempt counts only if the job or one of its machines had a fault. A stop or a drain is no fault.
 5. RECURRING. A run is not created or started before all other runs of that id have ended.
 6. REASONS. Each sentence that explains a queued job is known here, and agrees with the truth. A job that is called the
-   next one on a machine does not lose that room to a job behind it.
+   next one on a machine does not lose that room to a job behind it, as long as its machines stay in service.
 """
 
 import asyncio
@@ -325,6 +325,9 @@ class Oracle:
                 found[FAILURES, name] = Broken(FAILURES, f"{name} is set aside for more than an hour", name)
         self._count_rounds()
         queued = list(self._queued.values())
+        for job in queued:
+            if not all(world.hosts[name].is_in_service for name in job.next_on):
+                job.next_on = {}
         sample = world.chance.sample(queued, min(len(queued), EXPLAINED_AT_ONCE))
         for job in [job for job in queued if job in sample or (REASONS, job.id) in self._suspected]:
             reason = await world.kv.jobs(job.spec.queue).explain(job.id)
