@@ -169,6 +169,8 @@ class Attempt:
             for task in tasks:
                 task.cancel()
             supervisor.stdin.close()
+        with suppress(ConnectionError):  # an order may have been sent just as the supervisor exited
+            await supervisor.stdin.wait_closed()
         # Without a complete line the supervisor has failed, so the job's processes must be ended from here.
         if not line.endswith(b"\n"):
             await asyncio.to_thread(record.end_processes, setup.grace_seconds)

@@ -1,6 +1,8 @@
 """What `job work` reports of an attempt, on a cluster in memory."""
 
 import asyncio
+import gc
+import select
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from raftkv.testing import Cluster
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
+from raftkv_cli.job_work import attempt as attempt_module
 from raftkv_cli.job_work.attempt import Attempt, Setup
 from raftkv_cli.job_work.supervisor import Ending
 
@@ -57,3 +60,24 @@ async def test_a_job_that_is_claimed_at_the_end_of_an_outage_waits_for_its_lease
     finally:
         cluster.close()
     assert starts == [later]
+
+
+@pytest.mark.slow
+async def test_an_order_that_meets_the_exit_of_the_supervisor_logs_no_error(tmp_path, monkeypatch):
+    async def send_too_late(orders):
+        closing = select.poll()
+        closing.register(orders.get_extra_info("pipe"), select.POLLERR)
+        assert closing.poll(30_000)  # this blocks the loop, so that it does not notice the exit first
+        orders.write(b"term 1 1\n")
+
+    monkeypatch.setattr(attempt_module, "SUPERVISOR", "input(); print('[7]')")
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+    claim = SimpleNamespace(id="a", token=1, rank=0, job=SimpleNamespace(attempt=1, workers=1))
+    started = SimpleNamespace(queue="jobs", claim=claim, leases=[], interrupted=asyncio.Event().wait)
+    attempt = Attempt(Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print), started)
+    attempt._order, attempt._send_renewals = lambda *_: [], send_too_late
+    assert await attempt._supervised([]) == Ending(7)
+    await asyncio.sleep(0)  # the cancelled tasks end, and drop the pipe
+    gc.collect()
+    assert errors == []
