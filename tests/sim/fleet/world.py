@@ -133,6 +133,9 @@ class Process:
     def close(self) -> None:
         pass
 
+    async def wait_closed(self) -> None:
+        pass
+
 
 _spawn: ContextVar[Callable[[], Process]] = ContextVar("spawn")
 
