@@ -73,16 +73,22 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
 
 
 async def _why_line_waits(table: JobTable, keys: FleetKeys, job: Job, pool: str) -> str:
-    """The reason of a job without a request, if the pool lets another request of its owner wait."""
+    """The reason of a job without a request, if the pool lets an earlier job of its owner and class wait."""
     unused = [entry for entry in await table.kv.get_prefix(keys.requests) if not entry.value]
-    for entry in unused[:COMPARED_MAX]:
+    if not unused:
+        return ""
+    index = table.prefix + QUEUED_TABLE
+    (before,) = await read(table.kv, Range(index, index + queue_name(job), limit=COMPARED_MAX, counted=False))
+    ids = [id_of_queue_name(name) for entry in before.kvs if is_queue_name(name := entry.key[len(index) :])]
+    own = tuple(
+        keys.requests_of(kind_of(other).id)
+        for other in await table.find_all(ids)
+        if other is not None and (other.owner, other.priority_class) == (job.owner, job.priority_class)
+    )
+    for entry in (entry for entry in unused if entry.key.startswith(own)):
         with suppress(PoolRequestNotFound, PermissionDenied):
             request = await AsyncPool(table.kv, pool).explain(request_id(entry.lease))
-            if (
-                not request.token
-                and request.tenant == job.owner
-                and not request.demand[pool].keys().isdisjoint([*used_by(job.resources), JOBS])
-            ):
+            if not request.token and not request.demand[pool].keys().isdisjoint([*used_by(job.resources), JOBS]):
                 return f"It waits behind another job of its owner, whose request to pool {pool} is {request.reason}."
     return ""
 

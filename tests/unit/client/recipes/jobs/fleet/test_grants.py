@@ -10,7 +10,7 @@ import pytest
 from raftkv.client.recipes.jobs.placement.pool_turns import ASKING_MAX
 
 from .simulated import in_virtual_time, live
-from .test_machine import job, with_machines
+from .test_machine import GPUS, job, with_machines
 
 
 async def pool_of(site, capacity=None, **settings):
@@ -37,6 +37,20 @@ async def test_a_job_over_its_quota_holds_no_machine(site):
     )
     assert Counter(request.state for request in await pool.queue()) == {"granted": 2, "waiting": 1}
     await site.until(lambda: site.places() == {"s1": "a", "v": "a"}, 20)
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_job_is_said_to_wait_only_behind_an_earlier_request_of_its_class(site):
+    await pool_of(site, {"gpu": 8}, quotas={"ann": {"gpu": 3}}, classes={"urgent": 100})
+    await site.jobs.submit_all([job("runs", gpu=2, cpu=GPUS["cpu"], tenant="ann")])
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("asks", gpu=2, tenant="ann"), job("later", gpu=3, tenant="ann")])
+    await asyncio.sleep(2)
+    assert "behind another job of its owner, whose request to pool p is over" in await site.jobs.explain("later")
+    await site.jobs.submit_all([job(f"v{n}", gpu=1, cpu=8, tenant="ann", priority_class="urgent") for n in range(2)])
+    await asyncio.sleep(2)
+    assert await site.jobs.explain("v1") == "It waits for cpu=8, gpu=1 on a, behind the jobs that come before it."
 
 
 @in_virtual_time
