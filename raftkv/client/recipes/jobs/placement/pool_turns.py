@@ -87,10 +87,13 @@ class PoolTurns(Turns):
         self._answers = answers
         self._revision = revision
         self._granted: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        squares: Counter[str] = Counter()
         for grant in granted:
-            self._granted[grant.tenant].update(grant.demand.get(pool.name, {}))
+            self._granted[grant.tenant].update(demand := grant.demand.get(pool.name, {}))
+            squares.update({name: amount**2 for name, amount in demand.items()})
         in_use = sum(self._granted.values(), Counter[str]())
-        self._half_job = {name: amount / len(granted) / 2 for name, amount in in_use.items()}
+        self._half_job = {name: squares[name] / amount / 2 for name, amount in in_use.items()}
+        """Half the mean size of the running jobs, weighted by size: a large job also raises a share for longer."""
         self._held = deepcopy(self._granted)
         """What each tenant was granted, and what its jobs in this plan take."""
         # Each tenant has a heap, because its share rises during the plan. The jobs with a fixed turn are under None.
