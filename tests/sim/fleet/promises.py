@@ -17,10 +17,11 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
      the machine has failed. The cluster cannot tell such a machine from a broken one, so promise 3 requires this.
    - A worker of its last attempt has not ended, or was killed and its lease has not expired.
 2. PROGRESS. A *round* of a waiting job ends when all jobs have ended that ran on its machines or for its tenant at the
-   round's start. If it waits on a machine behind a gang, the gang's other machines count too. A job starts within
-   ROUNDS_MAX rounds, unless a job that is certainly ahead competes with it or its machines change. With a pool, jobs of
-   different queues, tenants and models take turns, so each such *stream* may take that many rounds. Every job ends once
-   the faults are over. No grant is held without a running job, except within two TTLs after a machine has lost power.
+   round's start. The machines that keep room for a job ahead count too, if that job has room kept on the same machine
+   or, with a pool, has the same tenant and queue. A job starts within ROUNDS_MAX rounds, unless a job that is certainly
+   ahead competes with it or its machines change. With a pool, jobs of different queues, tenants and models take turns,
+   so each such *stream* may take that many rounds. Every job ends once the faults are over. No grant is held without a
+   running job, except within two TTLs after a machine has lost power.
 3. FAILURES. A good job does not fail for good after it has *returned* to a broken machine that had failed it, while
    enough healthy machines on which it had not failed were in service, however busy. Only the first failure on each
    broken machine and the loss of a machine are unavoidable, so a job with no more attempts than those can fail.
@@ -388,7 +389,7 @@ class Oracle:
             elif job.round:
                 job.rounds += 1
                 self.seen[f"jobs that waited for {job.rounds} rounds"] += 1
-            is_shared, awaited = bool(self._world.pool), {host.name for host in hosts} | self._awaited_by_gangs(job)
+            is_shared, awaited = bool(self._world.pool), {host.name for host in hosts} | self._awaited_ahead(job)
             job.round = {
                 one for one in running if one.host.name in awaited or (is_shared and one.spec.tenant == job.spec.tenant)
             }
@@ -397,12 +398,14 @@ class Oracle:
                 text = f"{job.id} starves: the jobs on its machines were replaced {job.rounds} times"
                 self.fail(Broken(PROGRESS, text, job.id, *(host.name for host in hosts)))
 
-    def _awaited_by_gangs(self, job: Tracked) -> set[str]:
-        """The machines of the gangs that are ahead of the job on a machine which keeps room for it."""
+    def _awaited_ahead(self, job: Tracked) -> set[str]:
+        """The machines that keep room for the jobs behind which this job waits, on a machine or in its share."""
         kept = self._kept()
         rivals = {one for jobs in kept.values() if job in jobs for one in jobs}
-        gangs = {one for one in rivals if one.spec.workers > 1 and self._is_ahead(one, job)}
-        return {name for name, jobs in kept.items() if gangs.intersection(jobs)}
+        if self._world.pool:
+            own = job.spec.tenant, job.spec.queue
+            rivals.update(one for one in self._queued.values() if (one.spec.tenant, one.spec.queue) == own)
+        return {name for name, jobs in kept.items() if any(one in rivals and self._is_ahead(one, job) for one in jobs)}
 
     def unfinished(self) -> list[Tracked]:
         return [job for job in self.jobs.values() if not job.job.has_ended]
