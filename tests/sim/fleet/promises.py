@@ -372,7 +372,7 @@ class Oracle:
 
     def _count_rounds(self) -> None:
         # A broken machine replaces its jobs within seconds, which is no chance for a job that avoids it.
-        running, queued = [one for one in self._world.running if not one.host.is_broken], self._queued.values()
+        running, queued = [one for one in self._world.running if not one.is_on_broken_host], self._queued.values()
         able = {job: self._in_service(job) for job in queued}
         for job, hosts in able.items():
             rivals = (one for one in queued if self._is_surely_ahead(one, job))

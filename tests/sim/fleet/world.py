@@ -107,6 +107,8 @@ class Process:
         self.id = started.claim.id
         self.spec = world.spec_of(self.id)
         self.attempt = self.id, started.claim.job.history[-1]["when"]
+        self.is_on_broken_host = host.is_broken
+        """A process that has started before its machine broke runs to its end."""
         self.cause = ""
         self.stdin = self.stdout = self
         self._world = world
