@@ -386,7 +386,8 @@ class Oracle:
                 job.round_hosts, job.rounds, job.streams = hosts, 0, set()
             elif job.round.intersection(running):
                 continue
-            elif job.round:
+            elif not all(self._is_surely_ahead(self.jobs[one.id], job) for one in job.round):
+                # A job ahead that fails is started again before a check sees it queued. Such a round does not count.
                 job.rounds += 1
                 self.seen[f"jobs that waited for {job.rounds} rounds"] += 1
             is_shared, awaited = bool(self._world.pool), {host.name for host in hosts} | self._awaited_ahead(job)
