@@ -74,6 +74,8 @@ class Tracked:
     failed_on: set[str] = field(default_factory=set)
     broken_on: set[str] = field(default_factory=set)
     """The machines that have failed it because they were broken."""
+    killed_on: set[str] = field(default_factory=set)
+    """The machines that lost power while they had a claim of its last attempt, with or without a process."""
     returned_to: str = ""
     has_fault: bool = False
     """Whether the current attempt has had a fault."""
@@ -186,6 +188,7 @@ class Oracle:
             return
         names = [owner.partition(":")[0] for owner in old.owners]
         killed = {name for name in names if world.loop.now < world.hosts[name].killed_until + PATIENCE_S}
+        tracked.killed_on = killed
         tracked.failed_on |= killed  # also if the process had not started yet
         if job.attempt < old.attempt:
             self.seen["gangs given back" if job.workers > 1 else "jobs given back"] += 1
@@ -274,6 +277,11 @@ class Oracle:
         world = self._world
         return [*world.running, *(one for one in world.killed if world.loop.now < one.host.killed_until)]
 
+    def _still_at_work(self, job: Tracked) -> set[str]:
+        """The machines on which the job's last attempt has not ended, as far as the cluster can know."""
+        killed = {name for name in job.killed_on if self._world.loop.now < self._world.hosts[name].killed_until}
+        return killed | {process.host.name for process in self._holders() if process.id == job.id}
+
     def _is_surely_ahead(self, first: Tracked, second: Tracked) -> bool:
         a, b, pool = first.spec, second.spec, self._world.pool
         if pool and a.priority_class != b.priority_class:
@@ -361,7 +369,7 @@ class Oracle:
             self.seen["waits for room" if names is None else "waits for kept or avoided room"] += 1
         elif self._is_over_quota(job) or self._is_behind_quota(job):
             self.seen["waits for a quota"] += 1
-        elif all(process.id != job.id for process in self._holders()):
+        elif not self._still_at_work(job):
             job.room_since = min(job.room_since, self._world.loop.now)
             if not (self._is_over_capacity(job) or self._is_behind_capacity(job)):
                 return Broken(ROOM, f"{job.id} waits although it has room on {', '.join(names)}", job.id, *names)
@@ -487,8 +495,7 @@ class Oracle:
         if names := says("Drained: (.*)"):
             yield all(hosts[name].is_drained for name in names)
         if names := says("Its last attempt was told to stop, but has not ended yet on (.*)"):
-            holders = {process.host.name for process in self._holders() if process.id == job.id}
-            yield holders.issuperset(name.partition(":")[0] for name in names)
+            yield self._still_at_work(job).issuperset(name.partition(":")[0] for name in names)
         if says(f"Pool {POOL} gives it no grant: tenant '{spec.tenant}' may have .*"):
             yield job.gpus > self._quota(job)
         if says(f"Pool {POOL} gives it no grant: it would exceed the quota of its tenant"):
