@@ -6,7 +6,7 @@ import re
 import pytest
 
 from raftkv import InvalidRequest, NewJob, PoolNotFound
-from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.fleet.machine import GATHER_S, Machine
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.errors import JobState, NotAcquired
@@ -113,6 +113,18 @@ async def test_priorities_hold_across_the_queues_of_a_machine(site):
     await site.kv.jobs("other").submit_all([job(f"high-{n}", 1, gpu=1, priority=1) for n in range(3)])
     await site.until(lambda: len(site.runs) == 5)
     assert [run.id for run in site.runs] == ["first", "high-0", "high-1", "high-2", "low"]
+
+
+@in_virtual_time
+async def test_a_machine_that_gathers_offers_tells_a_queue_at_once_of_an_earlier_job(site):
+    await with_machines(site, "a", queues=["q", "other"], resources={"gpu": 1})
+    await site.jobs.submit_all([job("low", gpu=1)])
+    await asyncio.sleep(GATHER_S / 4)
+    await site.kv.jobs("other").submit_all([job("high", gpu=1, priority=1)])
+    await asyncio.sleep(GATHER_S / 4)
+    (record,) = (await read_machines(site.kv, b"q/")).values()
+    assert (len(record.promised), site.runs) == (1, [])
+    await site.until(lambda: site.places() == {"high": "a"})
 
 
 @in_virtual_time
