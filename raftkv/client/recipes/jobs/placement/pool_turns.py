@@ -8,11 +8,12 @@ compete for room in the order in which the pool would grant them:
    without a pool.
 2. The jobs of one owner and class that compete for the same resources form a *line*. The first job of each line
    always gets a reservation.
-3. That job *keeps its turn* before all shares of its class once room is idle for it, or once it waits for something
-   that shares do not measure. Otherwise the jobs whose end it waits for would lower the shares of their tenants, who
-   would take the room back. So does a job that has a grant, or has its room and waits for one. Such jobs go by when
-   they began to keep their turn. A job does not begin to keep it while one of its machines has room reserved for an
-   earlier job of its owner and class that does not keep its turn, because it would overtake that job.
+3. That job *keeps its turn* before all shares of its class once room is idle for it, once it is the next one while its
+   tenant holds nothing, or once it waits for something that shares do not measure. Otherwise the jobs whose end it
+   waits for would lower the shares of their tenants, who would take the room back. So does a job that has a grant, or
+   has its room and waits for one. Such jobs go by when they began to keep their turn. A job does not begin to keep it
+   while one of its machines has room reserved for an earlier job of its owner and class that does not keep its turn,
+   because it would overtake that job.
 4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
    passes over for another reason, takes no room either, unless it keeps its turn.
 """
@@ -210,7 +211,8 @@ class PoolTurns(Turns):
         counted = {name: amount for name, amount in placement.offer.amounts.items() if name in demand}
         if all(idle.get(name, 0) >= amount for idle in placement.idle for name, amount in counted.items()):
             return True
-        return placement.is_first and any(all(idle.get(name, 0) > 0 for name in counted) for idle in placement.idle)
+        has_idle_room = any(all(idle.get(name, 0) > 0 for name in counted) for idle in placement.idle)
+        return placement.is_first and (has_idle_room or not self._granted[self._tenant_of(kind)])
 
     def _next_turn(self, tenant: str | None) -> Turn:
         turn = self._heaps[tenant][0][0].turn

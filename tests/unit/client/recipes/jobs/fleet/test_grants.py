@@ -54,6 +54,17 @@ async def test_a_job_is_said_to_wait_only_behind_an_earlier_request_of_its_class
 
 
 @in_virtual_time
+async def test_a_tenant_that_holds_nothing_is_next_although_the_other_one_then_holds_nothing_too(site):
+    await pool_of(site, {"gpu": 8}, share=True)
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job(f"ann{n}", 2, gpu=8, tenant="ann", priority=5) for n in range(3)])
+    await asyncio.sleep(1)
+    await site.jobs.submit_all([job("bob", 2, gpu=8, tenant="bob")])
+    await site.until(lambda: len(site.runs) == 3)
+    assert [run.id for run in site.runs] == ["ann0", "bob", "ann1"]
+
+
+@in_virtual_time
 async def test_jobs_and_other_requests_share_a_pool(site):
     pool = await pool_of(site, {"gpu": 8}, classes={"urgent": 100})
     await with_machines(site, "a", pool="p")
