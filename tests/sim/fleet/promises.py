@@ -21,7 +21,8 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
    or, with a pool, has the same tenant and queue. A job starts within ROUNDS_MAX rounds, unless a job that is certainly
    ahead competes with it or its machines change. With a pool, jobs of different queues, tenants and models take turns,
    so each such *stream* may take that many rounds. Every job ends once the faults are over. No grant is held without a
-   running job, except within two TTLs after a machine has lost power.
+   running job, except within two TTLs after a machine has lost power. A round does not count if all its jobs are
+   certainly ahead.
 3. FAILURES. A good job does not fail for good after it has *returned* to a broken machine that had failed it, while
    enough healthy machines on which it had not failed were in service, however busy. Only the first failure on each
    broken machine and the loss of a machine are unavoidable, so a job with no more attempts than those can fail.
@@ -395,7 +396,7 @@ class Oracle:
             elif job.round.intersection(running):
                 continue
             elif not all(self._is_surely_ahead(self.jobs[one.id], job) for one in job.round):
-                # A job ahead that fails is started again before a check sees it queued. Such a round does not count.
+                # Other rounds do not count, because a job ahead that fails restarts before a check sees it queued.
                 job.rounds += 1
                 self.seen[f"jobs that waited for {job.rounds} rounds"] += 1
             is_shared, awaited = bool(self._world.pool), {host.name for host in hosts} | self._awaited_ahead(job)

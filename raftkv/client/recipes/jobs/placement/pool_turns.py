@@ -8,12 +8,13 @@ compete for room in the order in which the pool would grant them:
    without a pool.
 2. The jobs of one owner and class that compete for the same resources form a *line*. The first job of each line
    always gets a reservation.
-3. That job *keeps its turn* before all shares of its class once room is idle for it, once it is the next one while its
-   tenant holds nothing, or once it waits for something that shares do not measure. Otherwise the jobs whose end it
-   waits for would lower the shares of their tenants, who would take the room back. So does a job that has a grant, or
-   has its room and waits for one. Such jobs go by when they began to keep their turn. A job does not begin to keep it
-   while one of its machines has room reserved for an earlier job of its owner and class that does not keep its turn,
-   because it would overtake that job.
+3. A job can *keep its turn*: it then comes before all shares of its class. Otherwise the jobs whose end it waits for
+   would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to keep it.
+   - A job keeps its turn if it has a grant, or has its room and waits for a grant.
+   - The first job of a line keeps it once room is idle for it, once it waits for something that shares do not measure,
+     or once no earlier job waits for its machines and its tenant holds nothing.
+   - The first job of a line does not begin to keep it if it could then take the room that is reserved for an earlier
+     job of the same owner and class.
 4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
    passes over for another reason, takes no room either, unless it keeps its turn.
 """
