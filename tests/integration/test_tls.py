@@ -315,17 +315,21 @@ def test_a_wrong_renewal_and_the_end_of_a_ca_are_reported(shared_town):
     def wait_for_doctor(condition):
         wait_until(lambda: condition(town.run("doctor")[1]), "doctor", deadline_s=20, seen=lambda: town.run("doctor"))
 
+    def ends_in_use():
+        metrics = metrics_of(town, node)
+        return {metrics[f'raftkv_certificate_not_after_seconds{{port="{port}"}}'] for port in ("client", "peer")}
+
     authorities, end = Path(town.shop.ca_file), datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=3)
     trusted = authorities.read_bytes()
     try:
         authorities.write_bytes(trusted + town.shop.ca.issue_cert("ending", not_after=end).cert_chain_pems[0].bytes())
         wait_for_doctor(lambda said: f"{node.name}: has a certificate that ends in 3 days, in {authorities}" in said)
+        # Each port reloads on its own, and takes no new CA file while it refuses its new certificate.
+        wait_until(lambda: ends_in_use() == {int(end.timestamp())}, "both ports", deadline_s=20, seen=ends_in_use)
         town.shop.issue(f"peer-{node.name}", "elsewhere.test")
         wait_for_doctor(lambda said: f"problem: {node.name}: certificate_unused" in said and "would refuse" in said)
-        metrics = metrics_of(town, node)
-        assert metrics['raftkv_problems{code="certificate_unused"}'] == 1
-        for port in ("client", "peer"):
-            assert metrics[f'raftkv_certificate_not_after_seconds{{port="{port}"}}'] == int(end.timestamp())
+        assert metrics_of(town, node)['raftkv_problems{code="certificate_unused"}'] == 1
+        assert ends_in_use() == {int(end.timestamp())}
     finally:
         authorities.write_bytes(trusted)
         town.shop.settings(node.name)
