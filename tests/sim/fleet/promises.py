@@ -30,7 +30,8 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
 4. STOPS. An attempt counts only if the job or one of its machines had a fault. A stop or a drain is no fault.
 5. RECURRING. A run is not created or started before all other runs of that id have ended.
 6. REASONS. Each sentence that explains a queued job is known here, and agrees with the truth. A job that is called the
-   next one on a machine does not lose that room to a job behind it, as long as its machines stay in service.
+   next one on a machine does not lose that room to a job behind it, as long as its machines stay in service and
+   the fleet has not settled with its reservation on another machine.
 """
 
 import asyncio
@@ -334,10 +335,11 @@ class Oracle:
             if now > since + ASIDE_S_MAX:
                 found[FAILURES, name] = Broken(FAILURES, f"{name} is set aside for more than an hour", name)
         self._count_rounds()
-        queued = list(self._queued.values())
+        queued, kept = list(self._queued.values()), self._kept()
         for job in queued:
             if not all(world.hosts[name].is_in_service for name in job.next_on):
                 job.next_on = {}
+            job.next_on = {name: behind for name, behind in job.next_on.items() if job in kept[name]}
         sample = world.chance.sample(queued, min(len(queued), EXPLAINED_AT_ONCE))
         for job in [job for job in queued if job in sample or (REASONS, job.id) in self._suspected]:
             reason = await world.kv.jobs(job.spec.queue).explain(job.id)
