@@ -12,7 +12,7 @@ compete for room in the order in which the pool would grant them:
    would lower the shares of their tenants, who would take the room back. Such jobs go by when they began to keep it.
    - A job keeps its turn if it has a grant, or has its room and waits for a grant.
    - The first job of a line keeps it once room is idle for it, once it waits for something that shares do not measure,
-     or once no earlier job waits for its machines and its tenant holds nothing.
+     or once its tenant holds nothing.
    - The first job of a line does not begin to keep it if it could then take the room that is reserved for an earlier
      job of the same owner and class.
 4. While the pool lets a job wait, the later jobs of its line get no offer. A job that a quota stops, or that the pool
@@ -209,11 +209,12 @@ class PoolTurns(Turns):
             return False
         if not self._pool.settings.get("share"):
             return True  # the lines take turns, as their requests would by age
+        if not self._granted[self._tenant_of(kind)]:
+            return True  # otherwise it could lose every tie with the tenants whose only job has just ended
         counted = {name: amount for name, amount in placement.offer.amounts.items() if name in demand}
         if all(idle.get(name, 0) >= amount for idle in placement.idle for name, amount in counted.items()):
             return True
-        has_idle_room = any(all(idle.get(name, 0) > 0 for name in counted) for idle in placement.idle)
-        return placement.is_first and (has_idle_room or not self._granted[self._tenant_of(kind)])
+        return placement.is_first and any(all(idle.get(name, 0) > 0 for name in counted) for idle in placement.idle)
 
     def _next_turn(self, tenant: str | None) -> Turn:
         turn = self._heaps[tenant][0][0].turn

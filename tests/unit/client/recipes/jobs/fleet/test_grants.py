@@ -65,6 +65,17 @@ async def test_a_tenant_that_holds_nothing_is_next_although_the_other_one_then_h
 
 
 @in_virtual_time
+async def test_two_tenants_that_take_turns_do_not_keep_out_a_third(site):
+    await pool_of(site, {"gpu": 8}, share=True)
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job(f"{who}{n}", 2, gpu=8, tenant=who) for n in range(4) for who in ("ann", "bob")])
+    await asyncio.sleep(1)
+    await site.jobs.submit_all([job("eve", 2, gpu=8, tenant="eve")])
+    await site.until(lambda: len(site.runs) == 3)
+    assert [run.id for run in site.runs] == ["ann0", "bob0", "eve"]
+
+
+@in_virtual_time
 async def test_jobs_and_other_requests_share_a_pool(site):
     pool = await pool_of(site, {"gpu": 8}, classes={"urgent": 100})
     await with_machines(site, "a", pool="p")

@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import permutations
 from random import Random
+from types import SimpleNamespace
 
 from raftkv.client.recipes.jobs.model.resources import has_all
 from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
@@ -150,7 +151,9 @@ def test_a_job_does_not_keep_its_turn_against_an_earlier_job_of_its_owner():
             each: [Candidate(turn_in_pool((TURN_START, 0, age), each, pool), name, awaits_grant=True)]
             for age, (name, each) in enumerate({"gang": gang, "later": later}.items())
         }
-        placements = plan(fleet, candidates, {}, PoolTurns(fleet, pool, [], Answers({}, {}, {}, set()), 7))
+        granted = [SimpleNamespace(tenant="ann", demand={"p": {"gpu": 1}})]  # or it would keep its turn for that reason
+        granted += [SimpleNamespace(tenant="bob", demand={"p": {"gpu": 5}})]
+        placements = plan(fleet, candidates, {}, PoolTurns(fleet, pool, granted, Answers({}, {}, {}, set()), 7))
         assert [(one.offer.job_id, one.fits_now) for one in placements] == [("gang", False), ("later", False)]
         return [one.offer.job_id for one in placements if is_kept(one.offer.turn)]
 
