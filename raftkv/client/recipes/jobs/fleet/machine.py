@@ -270,7 +270,9 @@ class Machine:
         # For a job with a grant, its placer has waited already.
         starting = [one for one in self._fitting(offers) if one.job not in self._starts and one.offer.grant is None]
         if len(self._queues) > 1 and starting:
-            offers = await self._gather_offers(presence, offers)
+            await self._publish(presence, offers)
+            await asyncio.sleep(GATHER_S)
+            offers = await self._read_offers(presence)
 
         # A job that waits for its other machines gives way to a job with an earlier turn. All machines sort the offers
         # in the same way, so two such jobs cannot deadlock.
@@ -307,21 +309,6 @@ class Machine:
             is_done &= await self._run_or_free(one.job, presence, run_job)
         await self._publish(presence, offers)
         return is_done
-
-    async def _gather_offers(self, presence: LeaseHandle, offers: list[_Offered]) -> list[_Offered]:
-        """Wait GATHER_S for the offers of the other placers, and return all offers."""
-        await self._publish(presence, offers)
-        ends_at = monotonic() + GATHER_S
-        while True:
-            await wait_for_event(self._changed, max(ends_at - monotonic(), 0))
-            was_changed = self._changed.is_set()
-            self._changed.clear()
-            offers = await self._read_offers(presence)
-            if not was_changed or monotonic() >= ends_at:
-                return offers
-            # A job that loses its room here must learn that at once. It may have left the room that another machine
-            # kept for it, and can return only while that machine gathers its offers too.
-            await self._publish(presence, offers)
 
     async def _read_offers(self, presence: LeaseHandle) -> list[_Offered]:
         """The offers of all queues, in the order of their turns."""

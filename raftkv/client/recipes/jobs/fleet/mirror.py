@@ -83,6 +83,16 @@ class Mirror:
             if all(claimed_at > queued_at for claimed_at in self._at_work.get(job.id, {}).values()):
                 yield job
 
+    def is_queued(self, job_id: str) -> bool:
+        return job_id in self._entries
+
+    def offered(self) -> Iterator[tuple[bytes, int, str]]:
+        """Yield the key of each offer, the presence of its machine, and the id of its job."""
+        for key in self.offers:
+            presence, _, job_id = key[len(self._keys.offers) :].partition(b"/")
+            if lease := _lease_in(presence):
+                yield key, lease, job_id.decode(errors="replace")
+
     async def load(self) -> None:
         """Read everything except the documents of the jobs. Raises Compacted."""
         table, prefix = self._table, self._table.prefix

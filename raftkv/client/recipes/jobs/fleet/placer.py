@@ -16,6 +16,7 @@ from raftkv.client.recipes.base.idle_workers import UPKEEP_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs.fleet.grants import Request, Requests
+from raftkv.client.recipes.jobs.fleet.left_room import LeftRoom
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, noting_full, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
@@ -75,6 +76,7 @@ class _Placer:
         self._is_placer = CreateRevision(self._keys.placer) == elected_at
         self._changed = asyncio.Event()
         self._mirror = Mirror(jobs._table, self._changed)
+        self._left_room = LeftRoom(self._mirror, self._changed)
         self._written: Revision = 0
         self._pool_name = pool
         self._pool: PoolInfo | None = None
@@ -130,10 +132,9 @@ class _Placer:
         }
         fleet = Fleet(usable, Failures(mirror.set_aside, mirror.failed_in_a_row))
         offered: dict[str, list[int]] = {}
-        for key in mirror.offers:
-            presence, _, job_id = key[len(self._keys.offers) :].partition(b"/")
-            with suppress(ValueError):
-                offered.setdefault(job_id.decode(), []).append(int(presence, 16))
+        for key, presence, job_id in mirror.offered():
+            if key not in self._left_room:
+                offered.setdefault(job_id, []).append(presence)
 
         if self._requests is None or self._pool is None:
             placements = plan(fleet, {kind: self._candidates(kind) for kind in mirror.by_kind}, offered)
@@ -241,6 +242,7 @@ class _Placer:
             for presence in placement.machines:
                 offer = offer_for(self._mirror.machines.get(presence), placement.offer, dict(placement.kind.resources))
                 wanted[keys.offers_to(presence) + offer.job_id.encode()] = pack(offer)
+        wanted |= {key: pack(offer) for key, offer in self._left_room.offers(wanted).items()}
         writes: list[Operation] = [Delete(key) for key in present if key not in wanted]
         writes += [Put(key, new, lease=self._presence.id) for key, new in wanted.items() if present.get(key) != new]
         for first in range(0, len(writes), WRITES_MAX):

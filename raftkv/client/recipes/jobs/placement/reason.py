@@ -64,7 +64,8 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
         }
         if any(min(turns[lease]) < offer.turn for lease, offer in own.items()):
             return f"It waits for {amounts} on {names}, behind the jobs that come before it there.{failed}"
-        then = f"asks pool {pool} for a grant" if any(offer.awaits_grant for offer in own.values()) else "starts"
+        asks = pool and all(offer.awaits_grant for offer in own.values())
+        then = f"asks pool {pool} for a grant" if asks else "starts"
         return f"It is the next one on {names}, and {then} when {amounts} is free there.{failed}"
     if pool and (why := await _why_line_waits(table, keys, job, pool)):
         return why

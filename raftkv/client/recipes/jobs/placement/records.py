@@ -117,7 +117,7 @@ class Offer(NamedTuple):
     amounts: Amounts
     grant: GrantRecord | None
     awaits_grant: bool = False
-    """Whether the job still needs a grant. The machine then only reserves the room."""
+    """Whether the machine only reserves the room: the job still needs a grant, or see fleet/left_room.py."""
 
 
 class Rank(NamedTuple):

@@ -6,7 +6,8 @@ import re
 import pytest
 
 from raftkv import InvalidRequest, NewJob, PoolNotFound
-from raftkv.client.recipes.jobs.fleet.machine import GATHER_S, Machine
+from raftkv.client.recipes.jobs.fleet.left_room import KEPT_S
+from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.records import read_machines
 from raftkv.errors import JobState, NotAcquired
@@ -116,15 +117,18 @@ async def test_priorities_hold_across_the_queues_of_a_machine(site):
 
 
 @in_virtual_time
-async def test_a_machine_that_gathers_offers_tells_a_queue_at_once_of_an_earlier_job(site):
-    await with_machines(site, "a", queues=["q", "other"], resources={"gpu": 1})
-    await site.jobs.submit_all([job("low", gpu=1)])
-    await asyncio.sleep(GATHER_S / 4)
-    await site.kv.jobs("other").submit_all([job("high", gpu=1, priority=1)])
-    await asyncio.sleep(GATHER_S / 4)
-    (record,) = (await read_machines(site.kv, b"q/")).values()
-    assert (len(record.promised), site.runs) == (1, [])
-    await site.until(lambda: site.places() == {"high": "a"})
+async def test_room_is_kept_for_a_moment_after_an_offer_has_left(site):
+    await with_machines(site, "a", "b")
+    await site.jobs.submit_all([job("first", gpu=4)])
+    await site.until(lambda: site.places() == {"first": "a"})
+    await site.jobs.submit_all([job("gang", gpu=8, workers=2), job("later", gpu=1)])
+    await asyncio.sleep(1)
+    for drained_s, started in (KEPT_S / 2, ["first"]), (2 * KEPT_S, ["first", "later"]):
+        await site.jobs.drain("b")
+        await asyncio.sleep(drained_s)
+        await site.jobs.reinstate("b")
+        await asyncio.sleep(5)
+        assert [run.id for run in site.runs] == started
 
 
 @in_virtual_time
