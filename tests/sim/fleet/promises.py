@@ -145,7 +145,7 @@ class Oracle:
         elif key.startswith(keys.offers):
             presence, _, name = key.removeprefix(keys.offers).partition(b"/")
             self._offers.pop(key, None)
-            if exists:
+            if exists and json.loads(entry.value)["grant"] != "left":
                 self._offers[key] = name.decode(), self._presences[presence]
                 if job := self._queued.get(name.decode()):
                     job.kept_since = min(job.kept_since, world.loop.now)

@@ -49,7 +49,7 @@ class LeftRoom:
                 until[key] = now + KEPT_S
                 asyncio.get_running_loop().call_later(KEPT_S, self._changed.set)
             if now < until.get(key, now):
-                staying[key] = offer._replace(grant=None, awaits_grant=True)
+                staying[key] = offer._replace(has_left=True)
         self._until = until
         return staying
 

@@ -339,7 +339,7 @@ class Machine:
         free, fitting = self._free(), []
         for one in offers:
             if not self._is_running(one.job):
-                if fits(one.offer.amounts, free) and not one.offer.awaits_grant:
+                if fits(one.offer.amounts, free) and not (one.offer.awaits_grant or one.offer.has_left):
                     fitting.append(one)
                 free = without(free, [one.offer.amounts])
         return fitting

@@ -52,7 +52,7 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
         for entry in entries:
             if (offer := unpack_offer(entry)) and (lease := leases.get(entry.key.removesuffix(offer.job_id.encode()))):
                 offers.setdefault(lease, []).append(offer)
-    own = {lease: offer for lease, each in offers.items() for offer in each if offer.job_id == job.id}
+    own = {lease: one for lease, each in offers.items() for one in each if one.job_id == job.id and not one.has_left}
     amounts = ", ".join(f"{name}={amount:g}" for name, amount in sorted(used_by(job.resources).items()))
     avoided = set(Fleet(usable).able(kind._replace(failed_on=()))).difference(able)
     failed = failures.explain(job, {machines[lease].machine for lease in avoided})
@@ -64,8 +64,7 @@ async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object
         }
         if any(min(turns[lease]) < offer.turn for lease, offer in own.items()):
             return f"It waits for {amounts} on {names}, behind the jobs that come before it there.{failed}"
-        asks = pool and all(offer.awaits_grant for offer in own.values())
-        then = f"asks pool {pool} for a grant" if asks else "starts"
+        then = f"asks pool {pool} for a grant" if any(offer.awaits_grant for offer in own.values()) else "starts"
         return f"It is the next one on {names}, and {then} when {amounts} is free there.{failed}"
     if pool and (why := await _why_line_waits(table, keys, job, pool)):
         return why

@@ -117,7 +117,9 @@ class Offer(NamedTuple):
     amounts: Amounts
     grant: GrantRecord | None
     awaits_grant: bool = False
-    """Whether the machine only reserves the room: the job still needs a grant, or see fleet/left_room.py."""
+    """Whether the job still needs a grant. The machine then only reserves the room."""
+    has_left: bool = False
+    """Whether the job is no longer planned for this machine. The machine only reserves the room, for a moment."""
 
 
 class Rank(NamedTuple):
@@ -131,8 +133,11 @@ class Rank(NamedTuple):
 
 def pack(record: MachineRecord | Offer | Rank) -> bytes:
     fields = record._asdict()
+    # With a text for the grant, machines up to version 0.4.0 ignore the offer instead of starting the job.
     if fields.pop("awaits_grant", False):
-        fields["grant"] = "awaited"  # machines up to version 0.4.0 ignore such an offer, instead of starting the job
+        fields["grant"] = "awaited"
+    if fields.pop("has_left", False):
+        fields["grant"] = "left"
     return json.dumps(fields, sort_keys=True).encode()
 
 
@@ -168,8 +173,8 @@ def unpack_offer(entry: KeyValue) -> Offer | None:
     match _fields(entry):
         case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": None | [_, _, _] as grant}:
             return Offer(job_id, tuple(turn), amounts, None if grant is None else GrantRecord(*grant))
-        case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": "awaited"}:
-            return Offer(job_id, tuple(turn), amounts, None, awaits_grant=True)
+        case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": "awaited" | "left" as why}:
+            return Offer(job_id, tuple(turn), amounts, None, awaits_grant=why == "awaited", has_left=why == "left")
     return None
 
 
