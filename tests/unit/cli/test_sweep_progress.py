@@ -7,9 +7,9 @@ import threading
 import pytest
 
 from raftkv import JobSummary
-from raftkv_cli import sweep
+from raftkv_cli.jobs import sweep
+from raftkv_cli.jobs.sweep import ProgressReport, commands_in, with_bar
 from raftkv_cli.spec import Failed
-from raftkv_cli.sweep import ProgressReport, commands_in, with_bar
 
 
 def test_one_failure_among_thousands_is_in_the_bar():

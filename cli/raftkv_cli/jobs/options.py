@@ -1,0 +1,121 @@
+"""What the actions of `raftkv job` share: the choice of the queue and of jobs, and the converters of values."""
+
+import shlex
+import threading
+from dataclasses import asdict
+from typing import Any
+
+from raftkv import Client
+from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
+from raftkv_cli.call import Call
+from raftkv_cli.holding import (
+    TTL_SECONDS,
+)
+from raftkv_cli.spec import (
+    Option,
+    UsageError,
+    in_seconds,
+    integer_at_least,
+)
+
+PRIORITY = integer_at_least(-(10**9), 10**9)
+STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
+
+
+class BareLease:
+    """A lease that is not renewed in the background: it outlives this process, and `heartbeat` renews it."""
+
+    def __init__(self, client: Client, ttl: float) -> None:
+        granted = client.lease_grant(ttl)
+        self.id, self.ttl, self.valid_for = granted.id, granted.ttl, granted.ttl
+        self.lost = threading.Event()
+        self.at_risk = threading.Event()
+
+
+def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
+    name, ttl = call.key("--queue", "jobs"), call.seconds("--ttl", TTL_SECONDS)
+    has = resources(call) if call.arguments["ACTION"] == "claim" else None
+    return call.client.jobs(name, ttl=ttl, lease=lease, worker=call.text("--worker"), resources=has)
+
+
+def labels(call: Call) -> dict[str, str] | None:
+    """The labels from --label and --sweep, or None without these options. Raises UsageError."""
+    found = labels_in(call, "--label")
+    if "--sweep" not in call.options:
+        return found
+    name = call.text("--sweep")
+    if not name or "/" in name or "," in name or (found or {}).get("sweep", name) != name:
+        raise UsageError("--sweep needs a name without / and comma, and sets the label sweep itself")
+    return {**(found or {}), "sweep": name}
+
+
+def labels_in(call: Call, option: str) -> dict[str, str] | None:
+    return named_values(call, option) if option in call.options else None
+
+
+def resources(call: Call) -> dict[str, object]:
+    """Parses --resources. A number is an amount. A gpu_model or any other value is a text that has to match."""
+    found: dict[str, object] = {}
+    for name, value in named_values(call, "--resources").items():
+        try:
+            found[name] = value if name == "gpu_model" else float(value) if "." in value else int(value)
+        except ValueError:
+            found[name] = value
+    return found
+
+
+def named_values(call: Call, option: str) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for part in call.parts(option):
+        name, equals, value = part.partition("=")
+        if not (name and equals):
+            raise UsageError(f"{option} {part!r} is not NAME=VALUE")
+        found[name] = value
+    return found
+
+
+def filters(call: Call) -> dict[str, Any]:
+    return {"state": call.options.get("--state"), "labels": labels(call), "owner": call.options.get("--owner")}
+
+
+def duration(text: str) -> float:
+    """Converts a duration of a job, which can be longer than a day."""
+    try:
+        seconds = in_seconds(text)
+    except ValueError:
+        seconds = 0.0
+    if not 0 < seconds < 10**9:
+        raise ValueError("is not a duration such as 90, 10m, 2h or 7d")
+    return seconds
+
+
+def short_name(text: str) -> str:
+    """Converts the name of an owner or a class. An empty one is usually an unset variable."""
+    if not text.isprintable() or not 0 < len(text.encode()) <= NAME_BYTES_MAX:
+        raise ValueError(f"is not a name of 1 to {NAME_BYTES_MAX} bytes of printable text")
+    return text
+
+
+def duration_option(name: str, text: str) -> Option:
+    return Option(name, text, "DURATION", convert=duration)
+
+
+def text_of(data: bytes) -> str:
+    """Decodes any bytes without loss, so that `bytes_of` gives the worker the same bytes."""
+    return data.decode("utf-8", "surrogateescape")
+
+
+def bytes_of(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+def run_again(call: Call, *which: str) -> str:
+    """A hint for messages, with the `raftkv job retry` command line. `which` is an id, or an option and its value."""
+    queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
+    what = "it" if len(which) == 1 else "those without success"
+    return f"`{shlex.join(['raftkv', 'job', 'retry', *which, *queue])}` runs {what} again"
+
+
+def show_state(call: Call, job: Job) -> None:
+    call.show(asdict(job), job.state)
