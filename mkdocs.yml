@@ -51,7 +51,7 @@ nav:
       - quick-start.md
   - How-to:
       - Programs: [programs.md, client.md, recipes.md, testing.md]
-      - Jobs: [jobs.md, python-workers.md, workers.md, sweeps.md, recurring-jobs.md, merge-platform.md]
+      - Jobs: [first-job.md, jobs.md, python-workers.md, workers.md, sweeps.md, recurring-jobs.md, merge-platform.md]
       - Sharing: [pools.md, teams.md, usage.md]
       - Other libraries: [torch.md, celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, tls.md, auth.md]

@@ -57,6 +57,9 @@ $(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
 blocking-client: $(DEV) ## the blocking client, from the asyncio client
 	$(BIN)/python tools/generate_blocking.py
 
+synopses: $(DEV) ## the usage lines of docs/cli.md, from the specifications of the verbs
+	$(BIN)/python tools/generate_synopses.py
+
 etcd-stubs: $(DEV) ## etcd's messages, from the .proto files
 	$(BIN)/python tools/generate_etcd_stubs.py
 

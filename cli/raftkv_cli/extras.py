@@ -1,4 +1,4 @@
-"""Says what to install when a verb needs packages of the extra `server` that are missing."""
+"""Says what a verb lacks here: packages of the extra `server`, or another operating system."""
 
 import sys
 from contextlib import contextmanager
@@ -17,6 +17,18 @@ def require_server(command: str) -> None:
         raise Failed("members need Linux: run them there or in a container; the client works on this system, too")
     if missing := [name for name in SERVER_MODULES if find_spec(name) is None]:
         raise missing_extra(command, *missing)
+
+
+def require_linux(command: str) -> None:
+    """Raises Failed except on Linux."""
+    if sys.platform != "linux":
+        raise Failed(f"{command} needs Linux: run it there or in a container")
+
+
+def require_posix(command: str) -> None:
+    """Raises Failed on Windows."""
+    if sys.platform == "win32":
+        raise Failed(f"{command} needs Linux or macOS: run it there, in WSL or in a container")
 
 
 @contextmanager

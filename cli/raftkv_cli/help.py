@@ -1,19 +1,19 @@
-"""Generates `raftkv --help` and `raftkv VERB --help` from the specifications of the verbs."""
+"""Generates the pages of `--help` and the synopses of docs/cli.md from the specifications of the verbs."""
 
-import re
 from itertools import groupby
 from shutil import get_terminal_size
 from textwrap import fill
-from typing import Mapping, Sequence
+from typing import Sequence
 
 from raftkv_cli.output import BOLD, coloured
-from raftkv_cli.parse import GLOBAL_OPTIONS, HELP, options_of_others
-from raftkv_cli.spec import Action, Argument, Option, Verb
+from raftkv_cli.parse import GLOBAL_OPTIONS, HELP
+from raftkv_cli.spec import Argument, Option, Verb
 from raftkv_cli.verbs import VERBS
 
 WIDTH_MIN, WIDTH_MAX = 60, 100
 LEFT_WIDTH_MAX = 30
 """If an option's name is longer than this, its description begins on the next line."""
+GLOBAL_POINTER = "Global options, such as --endpoints and --output: raftkv --help"
 EXIT_CODES = (
     ("0", "ok"),
     ("1", "refused or failed"),
@@ -35,14 +35,14 @@ def overview() -> str:
         "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]\n\nA Raft consensus key-value store: daemon, "
         "client and tools.",
         section("verbs", [(name, summary) for name, (_, summary) in VERBS.items()]),
-        section("options, before or after the verb", [option_row(option) for option in (*GLOBAL_OPTIONS, HELP)]),
+        section("global options, before or after the verb", [option_row(option) for option in (*GLOBAL_OPTIONS, HELP)]),
         section("exit codes", EXIT_CODES),
         section(
             "start here",
             [
                 ("raftkv dev", "three members on this machine"),
                 ("raftkv put greeting hello", "in another terminal"),
-                ("raftkv VERB --help", "options and examples of a verb"),
+                ("raftkv VERB --help", "the actions of a verb, or its options and examples"),
             ],
         ),
     ]
@@ -50,44 +50,42 @@ def overview() -> str:
 
 
 def verb_help(verb: Verb) -> str:
-    """`raftkv VERB --help`."""
-    # NAME3, NAME4 and so on are shown as "...".
-    arguments = [argument for argument in verb.arguments if not argument.name[-1].isdigit()]
-    more = ["..."] if len(arguments) < len(verb.arguments) else []
-    words = ["raftkv", verb.name, *map(argument_word, arguments), *more, "[OPTIONS]"]
-    if verb.takes_command:
-        words += ["--", "COMMAND", "[ARGUMENTS]"]
-    sections = [f"{usage(words)}\n\n{paragraphs(verb.description or verb.summary)}"]
-    if arguments:
-        sections.append(section("arguments", [(argument.name, argument.help) for argument in arguments]))
-    if verb.options:
+    """`raftkv VERB --help` and `raftkv VERB ACTION --help`."""
+    has_optional = bool(verb.actions) or any(not option.is_required for option in verb.options)
+    words = command_words(verb, ["[OPTIONS]"] * (has_optional or verb.uses_cluster))
+    summary = f"{verb.summary[:1].upper()}{verb.summary[1:]}."
+    # The description of an action continues its summary. That of a verb stands alone.
+    text = f"{summary} {verb.description}" if " " in verb.name else verb.description or summary
+    sections = [f"{filled(['usage:', *words], width())}\n\n{paragraphs(text.strip())}"]
+    if verb.actions:
+        sections.append(section("actions", [(name, action.summary) for name, action in verb.actions.items()]))
+    if verb.arguments:
+        sections.append(section("arguments", [(argument.name, argument.help) for argument in verb.arguments]))
+    if verb.options and not verb.actions:
         sections.append(section("options", [option_row(option) for option in verb.options]))
-    if verb.uses_cluster:
-        own = {option.name for option in verb.options}
-        rows = [option_row(option) for option in (*GLOBAL_OPTIONS, HELP) if option.name not in own]
-        sections.append(section("global options", rows))
+    pointers = [f"Arguments, options and examples: raftkv {verb.name} ACTION --help"] * bool(verb.actions)
+    if pointers := pointers + [GLOBAL_POINTER] * verb.uses_cluster:
+        sections.append(paragraphs("\n\n".join(pointers)).replace("\n\n", "\n"))
     return page(sections, verb.examples)
 
 
-def action_help(verb: Verb, name: str) -> str:
-    """Returns the text of `raftkv VERB ACTION --help`: the parts of the verb's help that concern this action."""
-    actions, action = verb.actions, verb.actions[name]
-    words = [*action.needs, *(f"[{argument}]" for argument in action.may_have), "[OPTIONS]"]
-    command = ["--", "COMMAND", "[ARGUMENTS]"] if action.command else []
-    sections = [usage(["raftkv", verb.name, name, *words, *command])]
-    if description := sentences_about(name, verb.description, actions):
-        sections[0] += f"\n\n{paragraphs(description)}"
-    meanings = [text_for(name, argument.help, actions) for argument in verb.arguments[1:]]
-    rows = [row for row in zip([*action.needs, *action.may_have], meanings, strict=False) if row[1] not in ("", row[0])]
-    if rows:
-        sections.append(section("arguments", rows))
-    options = [option_row(option) for option in verb.options if option.name not in options_of_others(action, actions)]
-    rows = [(left, text) for left, right in options if (text := text_for(name, right, actions))]
-    if rows:
-        sections.append(section("options", rows))
-    sections.append(f"`raftkv {verb.name} --help` shows the other actions, and the global options.")
-    examples = [example for example in verb.examples if example[0].startswith(f"raftkv {verb.name} {name} ")]
-    return page(sections, examples)
+def synopsis(verb: Verb, columns: int) -> str:
+    """The usage of a verb or of each of its actions, with all options."""
+    commands = [*[verb] * (verb.run is not None), *map(verb.action, verb.actions)]
+    lines = []
+    for command in commands:
+        optional = [option for option in command.options if not option.is_required]
+        words = [f"[{option_words(option)}]{'...' * option.repeats}" for option in optional]
+        lines.append(filled(command_words(command._replace(actions={}), words), columns))
+    return "\n".join(lines)
+
+
+def command_words(verb: Verb, optional: Sequence[str]) -> list[str]:
+    """The parts of a usage line. `optional` stands for the options that are not required."""
+    action = [] if not verb.actions else ["ACTION", "[ARGUMENTS]"] if verb.run is None else ["[ACTION [ARGUMENTS]]"]
+    required = [option_words(option) for option in verb.options if option.is_required]
+    command = ["[-- COMMAND...]"] * (verb.takes_command and verb.uses_cluster)
+    return ["raftkv", verb.name, *action, *map(argument_word, verb.arguments), *required, *optional, *command]
 
 
 def page(sections: list[str], examples: Sequence[tuple[str, str]] = ()) -> str:
@@ -97,53 +95,23 @@ def page(sections: list[str], examples: Sequence[tuple[str, str]] = ()) -> str:
     return "\n\n".join(sections) + "\n"
 
 
-def sentences_about(name: str, description: str, actions: Mapping[str, Action]) -> str:
-    """Extracts the sentences about the action `name` from a verb's description.
-
-    They run from a sentence that begins with the action's name to the next one that begins with another action's name.
-    """
-    found, is_about_it = [], False
-    for sentence in re.split(r"(?<=[.;]) ", description.replace("\n", " ")):
-        word = sentence.partition(" ")[0]
-        if word in actions:
-            is_about_it = word == name
-        if is_about_it:
-            found.append(sentence)
-    return re.sub(";$", ".", " ".join(found))
-
-
-def text_for(name: str, text: str, actions: Mapping[str, Action]) -> str:
-    """Extracts the parts that apply to the action `name` from a help text such as `submit, list: A; claim: B`.
-
-    Leading parts without a label apply to all actions. The label `others` means all actions that were not named before.
-    """
-    named: set[str] = set()
-    found: list[str] = []
-    is_for_it = True
-    for part in text.split("; "):
-        head, colon, rest = part.partition(": ")
-        names = {*head.split(", ")}
-        if colon and names <= {*actions, "others"}:
-            named |= names
-            is_for_it, part = name in names or (names == {"others"} and name not in named), rest
-            if is_for_it:
-                found.clear()  # a text for this action replaces the general text
-        if is_for_it:
-            found.append(part)
-    return "; ".join(found)
-
-
-def usage(words: Sequence[str]) -> str:
-    return fill(f"usage: {' '.join(words)}", width(), subsequent_indent="    ", break_on_hyphens=False)
+def filled(parts: Sequence[str], columns: int) -> str:
+    """Joins the parts of a usage line. Lines are broken only between parts."""
+    text = " ".join(part.replace(" ", "\0") for part in parts)
+    return fill(text, columns, subsequent_indent="    ", break_on_hyphens=False).replace("\0", " ")
 
 
 def argument_word(argument: Argument) -> str:
-    return argument.name if argument.required else f"[{argument.name}]"
+    word = argument.name + "..." * argument.repeats
+    return word if argument.required else f"[{word}]"
+
+
+def option_words(option: Option) -> str:
+    return f"{option.name} [{option.metavar}]" if option.may_be_bare else f"{option.name} {option.metavar}".rstrip()
 
 
 def option_row(option: Option) -> tuple[str, str]:
-    names = f"{option.short}, {option.name}" if option.short else option.name
-    return f"{names} {option.metavar}".rstrip(), option.help
+    return f"{option.short}, " * bool(option.short) + option_words(option), option.help
 
 
 def paragraphs(text: str) -> str:

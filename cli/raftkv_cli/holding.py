@@ -83,7 +83,7 @@ def run_command(
     rules = rules_of(call, call.seconds("--ttl", TTL_SECONDS))
     return run_while_held(
         call.rest,
-        environment,
+        {**cluster_variables(call), **environment},
         held.lost,
         rules,
         time_limit,
@@ -92,6 +92,16 @@ def run_command(
         is_work=is_work,
         on_stop=on_stop,
     )
+
+
+def cluster_variables(call: Call) -> dict[str, str]:
+    """The variables that lead COMMAND to the cluster that the options name. The login is not passed on."""
+    given = {name: call.text(name) for name in ("--endpoints", "--cluster-name") if name in call.options}
+    # The paths are absolute, because COMMAND may change its directory.
+    given |= {name: os.path.abspath(call.text(name)) for name in ("--cacert", "--cert", "--key") if call.text(name)}
+    if call.flag("--insecure-skip-tls-verify"):
+        given["--insecure-skip-tls-verify"] = "true"
+    return {"RAFTKV_" + name[2:].upper().replace("-", "_"): value for name, value in given.items()}
 
 
 def say_given_back(call: Call, what: str, outcome: Outcome) -> None:

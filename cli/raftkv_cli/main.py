@@ -6,7 +6,7 @@ Every error is one line on stderr. RAFTKV_DEBUG=1 shows the traceback of an inte
 import os
 import signal
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import NamedTuple, Sequence
 
 from raftkv.errors import RaftKVError
@@ -17,8 +17,11 @@ from raftkv_cli.parse import (
     GLOBAL_OPTIONS,
     HELP,
     ParsedArgs,
+    action_word,
+    all_options,
     bind_action,
     bind_arguments,
+    parse_action,
     parse_args,
     suggestion,
     verb_options,
@@ -75,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
 
     Raises only SystemExit, from a verb that parses its own options.
     """
-    name, writes, call = "", False, None
+    name, writes, call, before = "", False, None, ParsedArgs({}, [], [])
     try:
         before = with_verb(parse_args(argv, (*GLOBAL_OPTIONS, HELP, VERSION), stop_at_argument=True))
         name = before.arguments[0] if before.arguments and before.arguments[0] in VERBS else ""
@@ -97,7 +100,7 @@ def main(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return exit_codes.INTERRUPTED
     except UsageError as error:
-        hint = f"raftkv {name} --help" if name else "raftkv --help"
+        hint = f"raftkv {command_of(load_verb(name), before.rest).name} --help" if name else "raftkv --help"
         return print_error(name, f"{error} ({hint})", exit_codes.USAGE)
     except Failed as error:
         return print_error(name, str(error), exit_codes.FAILED)
@@ -163,32 +166,42 @@ def make_plan(before: ParsedArgs) -> Plan:
     if name not in VERBS:
         raise unknown_verb(name)
     verb = load_verb(name)
+    command = command_of(verb, before.rest)
     if HELP.name in before.options:
-        return help_plan(verb)
+        return help_plan(command)
     taken = {option.name for option in verb_options(verb)}
     for option in before.options:
         if verb.parses_itself or option not in taken:
             raise UsageError(f"{name} has no option {option}")
     if verb.parses_itself:
         return Plan(verb, Call({}, {}, "value", Settings(), tuple(before.rest)))
-    after = parse_args(before.rest, verb_options(verb), takes_command=verb.takes_command)
+    if command is verb:
+        after = parse_args(before.rest, all_options(verb), takes_command=verb.takes_command)
+    else:
+        after = parse_action(verb, command, before.rest)
     if HELP.name in after.options:
-        return help_plan(verb, *after.arguments[:1])
-    if verb.arguments and verb.arguments[-1].repeats:
-        count = len(verb.arguments) - 1
-        after = after._replace(arguments=after.arguments[:count], rest=after.arguments[count:])
+        return help_plan(command)
+    if command is not verb:
+        arguments, rest = bind_action(command, after)
+    elif verb.actions and (after.arguments or verb.run is None):
+        word = next(iter(after.arguments), None)
+        problem = "ACTION is missing" if word is None else f"unknown action {word!r}{suggestion(word, verb.actions)}"
+        raise UsageError(f"{problem}: {', '.join(verb.actions)}")
+    else:
+        arguments = bind_arguments(after.arguments, verb.arguments, takes_command=verb.takes_command, name=name)
+        rest = after.rest
     options = {**before.options, **after.options}
-    call = Call(
-        bind_arguments(after.arguments, verb.arguments, takes_command=verb.takes_command, name=name),
-        options,
-        str(options.get("--output", verb.default_output)),
-        cluster_settings(options) if verb.uses_cluster else Settings(),
-        tuple(after.rest),
-        name,
-    )
-    if verb.actions:
-        verb = verb._replace(run=bind_action(call, verb.actions).run)
-    return Plan(verb, call)
+    settings = cluster_settings(options) if verb.uses_cluster else Settings()
+    output = str(options.get("--output", verb.default_output))
+    return Plan(command, Call(arguments, options, output, settings, tuple(rest), name))
+
+
+def command_of(verb: Verb, words: Sequence[str]) -> Verb:
+    """Returns the action that the words after the verb's name select, or else the verb itself."""
+    with suppress(UsageError, KeyError):  # `make_plan` then reports the error
+        if verb.actions:
+            return verb.action(action_word(verb, words))
+    return verb
 
 
 def cluster_settings(options: dict[str, object]) -> Settings:
@@ -206,12 +219,12 @@ def overview_plan(*, asked: bool) -> Plan:
     return Plan(None, None, overview(), exit_codes.OK if asked else exit_codes.USAGE)
 
 
-def help_plan(verb: Verb, action: str = "") -> Plan:
-    from raftkv_cli.help import action_help, verb_help
+def help_plan(verb: Verb) -> Plan:
+    from raftkv_cli.help import verb_help
 
     if verb.parses_itself:
         return Plan(verb, Call({}, {}, "value", Settings(), ("--help",)))
-    return Plan(None, None, action_help(verb, action) if action in verb.actions else verb_help(verb))
+    return Plan(None, None, verb_help(verb))
 
 
 def print_refusal(name: str, error: RaftKVError, writes: bool, call: Call | None) -> int:

@@ -7,7 +7,6 @@ a map is repeated, the values are merged. For other options the last value wins,
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
-from raftkv_cli.call import Call
 from raftkv_cli.settings import DEFAULT_ENDPOINTS
 from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds, split_list
 
@@ -40,9 +39,7 @@ GLOBAL_OPTIONS = (
     OUTPUT,
 )
 HELP = Option("--help", "show this help", short="-h")
-ACTION_ARGUMENTS_MAX = 4
-"""No action takes more arguments than this. If there are more, the words after -- were meant as a command."""
-NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID"})
+NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID", "FILE"})
 """Arguments of actions that must not be empty. An empty value usually comes from an unset shell variable."""
 
 
@@ -88,7 +85,7 @@ def parse_args(
                 values[option.name] = no_value(option, inline)
                 continue
             if inline is None:
-                if arguments and arguments[0] in option.bare_in and not is_value(option, words[position:]):
+                if option.may_be_bare and not is_value(option, words[position:]):
                     values[option.name] = None
                     continue
                 if position == len(words):
@@ -98,19 +95,18 @@ def parse_args(
             value = converted(option.name, inline, option.convert)
             values[option.name] = [*values.get(option.name, ()), value] if option.repeats else value
             texts.setdefault(option.name, []).append(inline)
-    # Merge repeated options last. Whether a value is a list can depend on the action, which may follow its options.
     for name, given in texts.items():
-        if len(given) > 1 and (text := merged(table[name], given, arguments[0] if arguments else "")) is not None:
+        if len(given) > 1 and (text := merged(table[name], given)) is not None:
             values[name] = converted(name, text, table[name].convert)
     return ParsedArgs(values, arguments, list(words[position:]))
 
 
-def merged(option: Option, texts: Sequence[str], action: str) -> str | None:
+def merged(option: Option, texts: Sequence[str]) -> str | None:
     """Joins the values of a repeated list or map option into one text. Returns None for other options.
 
     Raises UsageError if the values conflict.
     """
-    texts, separator = list(dict.fromkeys(texts)), option.separator(action)
+    texts, separator = list(dict.fromkeys(texts)), option.separator
     if option.if_repeated == "refuse" and len(texts) > 1:
         raise UsageError(f"{option.name} is given as {texts[0]!r} and as {texts[1]!r}: give only one")
     if option.if_repeated != "merge lists" or not separator:
@@ -225,45 +221,59 @@ def bind_arguments(
     return bound
 
 
-def bind_action(call: Call, actions: Mapping[str, Action]) -> Action:
-    """Finds the action, checks the call against it, and gives the arguments the action's names. Raises UsageError."""
-    name, *words = call.arguments.values()
-    action = actions.get(name)
-    if action is None:
-        raise UsageError(f"unknown action {name!r}{suggestion(name, actions)}: {', '.join(actions)}")
-    if call.rest and not action.command:  # after --, a value can start with a dash
-        words, call.rest = [*words, *call.rest], ()
-        if len(words) > ACTION_ARGUMENTS_MAX:
-            raise UsageError(f"{name} does not run a command")
-    wanted = (*action.needs, *action.may_have)
-    if len(words) < len(action.needs):
-        raise UsageError(f"{name} needs {action.needs[len(words)]}")
-    if len(words) > len(wanted):
+def action_word(verb: Verb, words: Sequence[str]) -> str:
+    """Returns the first argument of a verb with actions, or "" if there is none. Raises UsageError.
+
+    Options may stand before the action, so those of all actions are needed to tell their values from the action.
+    """
+    if words and not is_option(words[0]):
+        return words[0]
+    return next(iter(parse_args(words, all_options(verb), stop_at_argument=True).arguments), "")
+
+
+def parse_action(verb: Verb, action: Action, words: Sequence[str]) -> ParsedArgs:
+    """Parses all words after the verb's name. The first argument is the action. Raises UsageError."""
+    # The options of other actions are parsed too, so that the message can say more than "unknown option".
+    own = {option.name: option for option in (*verb.options, *verb_options(action))}
+    others = {option.name: option._replace(convert=str) for option in all_options(verb) if option.name not in own}
+    parsed = parse_args(words, [*own.values(), *others.values()], takes_command=action.takes_command)
+    if HELP.name not in parsed.options and (wrong := [name for name in parsed.options if name in others]):
+        users = ", ".join(name for name, one in verb.actions.items() if wrong[0] in option_table(one.options))
+        raise UsageError(f"{wrong[0]} is not an option of {parsed.arguments[0]}, but of {users}")
+    return parsed
+
+
+def bind_action(action: Action, parsed: ParsedArgs) -> tuple[dict[str, str], list[str]]:
+    """Returns the arguments by their names, with the action's name as ACTION, and the rest. Raises UsageError."""
+    name, wanted, words = action.name.partition(" ")[2], action.arguments, parsed.arguments[1:]
+    if len(words) < sum(argument.required for argument in wanted):
+        raise UsageError(f"{name} needs {wanted[len(words)].name}: {wanted[len(words)].help}")
+    repeats = bool(wanted) and wanted[-1].repeats
+    if len(words) > len(wanted) and not repeats:
         # The message does not quote the arguments, because one of them can be a password.
-        advice = " (write -- before a command)" if action.command else ""
-        raise UsageError(
-            f"{name} takes {' '.join(wanted) or 'no arguments'}, but {len(words)} arguments were given{advice}"
-        )
-    call.arguments = {"ACTION": name, **dict(zip(wanted, words, strict=False))}
-    for argument in wanted:
-        if argument in NEVER_EMPTY and call.arguments.get(argument) == "":
+        names = " ".join(argument.name for argument in wanted) or "no arguments"
+        advice = " (write -- before a command)" if action.takes_command else ""
+        given = "1 argument was" if len(words) == 1 else f"{len(words)} arguments were"
+        raise UsageError(f"{name} takes {names}, but {given} given{advice}")
+    for place, word in enumerate(words):
+        if not word and (argument := wanted[min(place, len(wanted) - 1)].name) in NEVER_EMPTY:
             raise UsageError(f"{argument} is empty")
-    for option in call.options:
-        if option in options_of_others(action, actions):
-            raise UsageError(f"{option} is not an option of {name}")
-    return action
-
-
-def options_of_others(action: Action, actions: Mapping[str, Action]) -> set[str]:
-    """Returns the options that other actions of the verb accept, but this action does not."""
-    return {option for other in actions.values() for option in other.options} - {*action.options}
+    single = wanted[:-1] if repeats else wanted
+    bound = {argument.name: word for argument, word in zip(single, words, strict=False)}
+    return {"ACTION": name, **bound}, words[len(single) :] if repeats else parsed.rest
 
 
 def verb_options(verb: Verb) -> tuple[Option, ...]:
-    """Returns all options of a verb. Its own options replace global ones of the same name."""
+    """Returns the options of a verb or an action, with the global ones. Its own replace those of the same name."""
     own = {option.name for option in verb.options}
     shared = GLOBAL_OPTIONS if verb.uses_cluster else (OUTPUT,)
     return (*verb.options, *(option for option in shared if option.name not in own), HELP)
+
+
+def all_options(verb: Verb) -> tuple[Option, ...]:
+    """Returns `verb_options` and the options of all the verb's actions, one of each name."""
+    of_actions = [option for action in reversed([*verb.actions.values()]) for option in action.options]
+    return (*{option.name: option for option in (*of_actions, *verb_options(verb))}.values(),)
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:

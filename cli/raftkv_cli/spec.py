@@ -1,13 +1,13 @@
 """The specification of a verb: its arguments, options, help texts and function.
 
-The parser, the help, and the test that compares docs/cli.md with the code all read these specifications. The types are
+The parser, the help, the completion and the synopses of docs/cli.md all come from these specifications. The types are
 named tuples because importing `dataclasses` would make `raftkv get` too slow.
 
 This module also re-exports the converters and the verbs' exceptions. They are defined in modules of their own so that
 call.py can import them.
 """
 
-from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, NamedTuple, TypeAlias
 
 from raftkv_cli.converters import OneOf as OneOf
 from raftkv_cli.converters import age as age
@@ -35,12 +35,12 @@ class Option(NamedTuple):
     short: str = ""
     convert: Callable[[str], Any] = str
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
-    bare_in: tuple[str, ...] = ()
-    """The actions with which the option may be given without a value. Its value is then None."""
+    may_be_bare: bool = False
+    """Whether the option may be given without a value. Its value is then None."""
+    is_required: bool = False
+    """Whether the usage line shows the option without brackets. The verb's function refuses a call without it."""
     repeats: bool = False
     """Whether the option can be given several times. Its value is then the list of all values."""
-    list_in: tuple[str, ...] = ()
-    """The actions in which the value is a comma-separated list, although the metavar does not show that."""
     if_repeated: Literal["merge lists", "last counts", "refuse"] = "merge lists"
     """What happens if the option is given more than once.
 
@@ -48,15 +48,10 @@ class Option(NamedTuple):
     "refuse" raises UsageError unless all values are the same.
     """
 
-    def separator(self, action: str) -> str:
-        """Returns the separator of a list value, as a metavar such as `ID,...` shows it, or "" for other values."""
-        if self.metavar.endswith((",...", ";...")):
-            return self.metavar[-4]
-        return "," if action in self.list_in else ""
-
-    def of(self, actions: str) -> "Option":
-        """Returns a copy whose help text starts with the names of the actions that accept the option."""
-        return self._replace(help=f"{actions}: {self.help}")
+    @property
+    def separator(self) -> str:
+        """The separator of a list value, as a metavar such as `ID,...` shows it, or "" for other values."""
+        return self.metavar[-4] if self.metavar.endswith((",...", ";...")) else ""
 
 
 class Argument(NamedTuple):
@@ -73,30 +68,25 @@ Run = Callable[["Call"], int | None]
 """The function of a verb or an action. It returns the exit code; None is success."""
 
 
-class Action(NamedTuple):
-    """One action of a verb, such as `put` of `raftkv queue`."""
-
-    run: Run
-    needs: tuple[str, ...] = ()
-    may_have: tuple[str, ...] = ()
-    """`needs` and `may_have` name the required and the optional arguments, as keys of `Call.arguments`."""
-    options: tuple[str, ...] = ()
-    """The verb's options that this action accepts. An option that no action lists is accepted by all."""
-    command: bool = False
-    """Whether the action runs a COMMAND that is given after `--`."""
-
-
 class Verb(NamedTuple):
-    """One verb of the command line. It has either `run` or `actions`."""
+    """One verb of the command line, such as `get`, or one action of a verb, such as `put` of `raftkv queue`."""
 
     run: Run | None = None
-    actions: Mapping[str, Action] = {}
-    """The actions by name. The verb's first argument, ACTION, selects one."""
+    """A verb with actions has a function only if it can be used without an action."""
+    summary: str = ""
+    """One line. That of a verb is in the table of verbs.py."""
     arguments: tuple[Argument, ...] = ()
     options: tuple[Option, ...] = ()
+    """For a verb with actions: the options that released versions accept with every action, whether it uses them."""
     description: str = ""
     examples: tuple[tuple[str, str], ...] = ()
     """(command line, what it does)"""
+    takes_command: bool = False
+    """The words after `--` are a command to run; they are the call's `rest`."""
+    actions: Mapping[str, "Verb"] = {}
+    """The actions by name. The verb's first argument selects one. All fields below hold for all of them."""
+    aliases: Mapping[str, str] = {}
+    """Older names of actions, and those of other tools, each with the action that it stands for."""
     writes: bool = False
     """The verb can change the cluster, so after an error the outcome can be unknown."""
     uses_cluster: bool = True
@@ -104,8 +94,18 @@ class Verb(NamedTuple):
     default_output: str = "value"
     parses_itself: bool = False
     """The verb parses its own options, and gets all words after its name as `Call.rest`."""
-    takes_command: bool = False
-    """The words after `--` are a command to run; they are the call's `rest`."""
     name: str = ""
-    summary: str = ""
-    """`load_verb` fills in `name` and `summary` from the table in verbs.py."""
+    """`load_verb` fills in the name, and `action` makes that of an action, such as `queue put`."""
+
+    def action(self, name: str) -> "Verb":
+        """Returns the action with this name or alias, as a command of its own. Raises KeyError."""
+        name = self.aliases.get(name, name)
+        return self.actions[name]._replace(
+            name=f"{self.name} {name}",
+            writes=self.writes,
+            uses_cluster=self.uses_cluster,
+            default_output=self.default_output,
+        )
+
+
+Action: TypeAlias = Verb

@@ -15,6 +15,7 @@ Words are quoted as in a shell. What could be meant in two ways is refused, beca
 result is plain data, which the verb `txn` converts to a transaction of the client. Errors have the line and column.
 """
 
+import re
 from typing import NamedTuple, Sequence
 
 TARGETS = {
@@ -48,6 +49,8 @@ class Comparison(NamedTuple):
     key: bytes
     result: str
     operand: bytes | int
+    decimal: int = 0
+    """For a lease id that is also a decimal number: its value as such. `operand` is its value as hexadecimal."""
 
 
 class Operation(NamedTuple):
@@ -159,6 +162,10 @@ def parse_comparison(line: Line) -> Comparison:
     operand = read_word(line)
     if not line.at_end():
         raise line.error(f"{line.text[line.position :]!r} is unexpected; quote a value that has spaces")
+    if target == "lease" and re.fullmatch(rb"[0-7][0-9a-fA-F]{15}", operand):
+        # Other verbs print 16 hexadecimal digits. Scripts may have decimal ids, which have no leading zeros.
+        decimal = int(operand) if operand.isdigit() and not operand.startswith(b"0") else 0
+        return Comparison(target, key, result, int(operand, 16), decimal)
     return Comparison(target, key, result, operand if target == "value" else read_integer(line, start, target, operand))
 
 
@@ -253,7 +260,8 @@ def read_integer(line: Line, start: int, target: str, operand: bytes) -> int:
         value = int(operand)
     except ValueError:
         shown = operand.decode("utf-8", "backslashreplace")
-        raise line.error(f"{target} needs a whole number, not {shown!r}", start) from None
+        wanted = "a whole number" + " or an id of 16 hexadecimal digits" * (target == "lease")
+        raise line.error(f"{target} needs {wanted}, not {shown!r}", start) from None
     if not 0 <= value < 2**63:
         raise line.error(f"{value} is out of range for {target}", start)
     return value

@@ -720,7 +720,10 @@ class CommandLine:
 
     def _options(self, verb, like):
         known = {word.partition("=")[0] if word.startswith("--") else word[:2]: word for word in like}
-        listed = re.findall(r"(?<![\w-])(--[a-z][a-z-]+|-[a-z](?![\w-]))", self.run(verb, "--help").stdout)
+        page = self.run(verb, "--help").stdout
+        actions = re.findall(r"^  ([a-z-]+)  ", page.partition("\nactions:")[2], re.MULTILINE)
+        pages = [page, self.run("--help").stdout, *(self.run(verb, action, "--help").stdout for action in actions)]
+        listed = re.findall(r"(?<![\w-])(--[a-z][a-z-]+|-[a-z](?![\w-]))", "".join(pages))
         if not self._accepts(verb, known):
             known = {name: word for name, word in known.items() if self._accepts(verb, {name: word})}
         for name in {*listed} - {"--help", "-h", *known}:

@@ -3,13 +3,11 @@
 A new verb or action fails here until it has a row.
 """
 
-from importlib import import_module
-
 import pytest
 
 import raftkv
 from raftkv.errors import UserEmpty
-from raftkv_cli.verbs import VERBS
+from raftkv_cli.verbs import VERBS, load_verb
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.process import run_raftkv
 
@@ -72,6 +70,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job cancel": (KEYS, "1 --queue a/jobs"),
     "job watch": (KEYS, "1 --queue a/jobs"),
     "job wait": (KEYS, "1 --queue a/jobs"),
+    "job logs": (KEYS, "1 --queue a/jobs"),
     "job retry": (KEYS, "1 --queue a/jobs"),
     "job remove": (KEYS, "1 --queue a/jobs"),
     "job prioritize": (KEYS, "1 5 --queue a/jobs"),
@@ -126,9 +125,8 @@ REFUSALS = ("permission_denied", "user_empty")
 
 def all_commands() -> list[str]:
     found: list[str] = []
-    for verb, (module, _) in VERBS.items():
-        actions = getattr(import_module(f"raftkv_cli.commands.{module}"), "ACTIONS", {"": None})
-        found += [f"{verb} {action}".strip() for action in actions]
+    for verb in map(load_verb, VERBS):
+        found += [f"{verb.name} {action}" for action in (*verb.actions, *verb.aliases)] or [verb.name]
     return found
 
 

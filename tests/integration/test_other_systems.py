@@ -106,3 +106,23 @@ def test_members_need_linux(run, verb, tmp_path, monkeypatch):
     code, _, error = run("raftkv", *verb.split())
     assert (code, "members need Linux" in error, error.count("\n")) == (1, True, 1), error
     assert not list(tmp_path.iterdir())
+
+
+def test_the_other_verbs_work_or_name_the_system_that_they_need(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    on_windows = "needs Linux or macOS" * (run.system == "win32")
+    needs = {
+        "snapshot save backup": on_windows,
+        "snapshot status backup": on_windows,
+        "snapshot restore backup --data-dir data --name n1": "needs Linux:",
+        "recover --data-dir data": "needs Linux:",
+        "doctor --data-dir data": "needs Linux:",
+        "bench get --keys 10 --seconds 0.1 --in-flight 1": on_windows,
+        f"job submit --here --queue here-{run.system} true": on_windows,
+        "job list --active": "",
+        **dict.fromkeys(["torch-proxy --run-id a", "job work --logs logs"] if on_windows else [], on_windows),
+    }
+    for line, text in needs.items():
+        code, _, error = run("raftkv", *line.split())
+        assert (code, text in error) == (bool(text), True), (line, error)
+        assert error.count("\n") == 1 or not text

@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import json
 import os
+import shlex
 import socket
 import ssl
 import subprocess
@@ -24,6 +25,7 @@ from raftkv.errors import PermissionDenied, RaftKVError, Unreachable
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster, clusters_key
@@ -334,6 +336,15 @@ def test_a_wrong_renewal_and_the_end_of_a_ca_are_reported(shared_town):
         authorities.write_bytes(trusted)
         town.shop.settings(node.name)
     wait_for_doctor(lambda said: "certificate" not in said)
+
+
+def test_the_command_of_a_lock_reaches_the_cluster_that_the_options_name(shared_town, monkeypatch):
+    town = shared_town
+    monkeypatch.chdir(town.shop.directory)
+    files = [f"--{name}={Path(path).name}" for name, path in zip(("cacert", "cert", "key"), town.tls, strict=False)]
+    put = f'cd / && {shlex.join(RAFTKV)} put guarded v --guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"'
+    done = run_raftkv("lock", "merge", "--endpoints", town.endpoints, *files, "--", "sh", "-c", put)
+    assert (done.returncode, done.stdout) == (0, b"OK\n"), done.stderr
 
 
 def metrics_of(town: Town, node: Node) -> dict[str, float]:

@@ -3,6 +3,7 @@ commands.
 """
 
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -25,21 +26,18 @@ def verb_sections(project: Path) -> dict[str, str]:
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-@pytest.mark.parametrize("name", VERBS)
-def test_every_verb_is_documented_with_its_options(project: Path, name: str) -> None:
-    section = verb_sections(project).get(name)
-    assert section, f"docs/cli.md needs a section ### `{name}`"
-    if load_verb(name).parses_itself:
-        return
-    text = " ".join(section.split())
-    for option in load_verb(name).options:
-        shown = f"{option.name} {option.metavar}".rstrip()
-        assert re.search(re.escape(shown) + r"(?![\w-])", text), f"docs/cli.md, {name}: {shown} is missing"
-    for option_name in re.findall(r"\[(--[a-z-]+)", text):
-        assert option_name in {option.name for option in load_verb(name).options}, f"{name} has no {option_name}"
+def test_the_synopses_are_those_of_the_specifications(project: Path) -> None:
+    text = (project / "docs" / "cli.md").read_text()
+    assert text == runpy.run_path(str(project / "tools" / "generate_synopses.py"))["with_synopses"](text), (
+        "run tools/generate_synopses.py"
+    )
+    for name, section in verb_sections(project).items():
+        verb = load_verb(name)
+        options = [option for command in (verb, *verb.actions.values()) for option in command.options]
+        assert [option.name for option in options if not re.search(rf"{option.name}(?![\w-])", section)] == []
 
 
-def test_no_verb_is_documented_that_does_not_exist(project: Path) -> None:
+def test_every_verb_is_documented_and_no_other(project: Path) -> None:
     assert set(verb_sections(project)) == set(VERBS)
 
 

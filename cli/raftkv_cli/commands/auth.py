@@ -1,7 +1,7 @@
 """`raftkv auth enable|disable|status`: turns authentication on or off."""
 
 from raftkv_cli.call import Call
-from raftkv_cli.spec import Action, Argument, Verb
+from raftkv_cli.spec import Action, Verb
 
 
 def enable(call: Call) -> None:
@@ -23,19 +23,25 @@ def status(call: Call) -> None:
     )
 
 
-ACTIONS = {"enable": Action(enable), "disable": Action(disable), "status": Action(status)}
+ACTIONS = {
+    "enable": Action(
+        enable,
+        "require a login for every request",
+        description=(
+            "This needs a user root that has the role root: create it with `raftkv user add root` and `raftkv user "
+            "grant-role root root`. The members must also use mutual TLS between each other, or have "
+            "allow_insecure_peers set."
+        ),
+        examples=(("raftkv auth enable", "from now on every request needs --user"),),
+    ),
+    "disable": Action(
+        disable,
+        "accept requests without a login, and end all logins",
+        examples=(("raftkv --user root auth disable", "prompts for the password of root"),),
+    ),
+    "status": Action(
+        status, "print whether a login is required", examples=(("raftkv auth status", "prints enabled or disabled"),)
+    ),
+}
 
-VERB = Verb(
-    description=(
-        "Actions: enable, disable, status. enable needs a user root that has the role root: create it with "
-        "`raftkv user add root` and `raftkv user grant-role root root`. The members must also use mutual TLS "
-        "between each other, or have allow_insecure_peers set."
-    ),
-    actions=ACTIONS,
-    arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"),),
-    examples=(
-        ("raftkv auth enable", "from now on every request needs --user"),
-        ("raftkv --user root auth disable", "requests work without --user again"),
-    ),
-    writes=True,
-)
+VERB = Verb(actions=ACTIONS, writes=True)

@@ -46,38 +46,37 @@ def meet(call: Call) -> int | None:
             point.leave(call.options.get("--wait"))
 
 
+NAME = Argument("NAME", "name of the barrier")
 ACTIONS = {
-    "close": Action(close, ("NAME",)),
-    "open": Action(open_, ("NAME",)),
-    "wait": Action(wait, ("NAME",), options=("--wait", CONFLICT.name)),
+    "close": Action(
+        close,
+        "close a barrier",
+        (NAME,),
+        examples=(("raftkv barrier close maintenance", "scripts that wait for it are blocked"),),
+    ),
+    "open": Action(
+        open_,
+        "open a barrier",
+        (NAME,),
+        examples=(("raftkv barrier open maintenance", "the scripts that wait for it go on"),),
+    ),
+    "wait": Action(
+        wait,
+        "wait until a barrier is open",
+        (NAME,),
+        (WAIT, CONFLICT),
+        "Exit code 4: it is still closed after --wait.",
+        examples=(("raftkv barrier wait maintenance && ./start.sh", "starts as soon as it is open"),),
+    ),
     "meet": Action(
-        meet, ("NAME", "COUNT"), options=("--wait", CONFLICT.name, "--verbose", LEFTOVERS.name), command=True
+        meet,
+        "wait until all participants have arrived",
+        (NAME, Argument("COUNT", "number of participants")),
+        (WAIT, CONFLICT, VERBOSE, LEFTOVERS),
+        "Then run COMMAND if there is one, and wait until all participants have finished.",
+        examples=(("raftkv barrier meet start 2 -- ./start.sh", "two workers that run this start together"),),
+        takes_command=True,
     ),
 }
 
-VERB = Verb(
-    description=(
-        "close NAME closes a barrier, open NAME opens it, wait NAME waits until it is open (exit code 4 if it is "
-        "still closed after --wait). meet NAME COUNT waits until COUNT participants have arrived, "
-        "runs COMMAND if there is one, and waits until all participants have finished."
-    ),
-    actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", "close, open, wait or meet"),
-        Argument("NAME", "name of the barrier", required=False),
-        Argument("VALUE", "meet: number of participants", required=False),
-    ),
-    options=(
-        WAIT.of("wait, meet"),
-        CONFLICT,
-        VERBOSE,
-        LEFTOVERS.of("meet"),
-    ),
-    examples=(
-        ("raftkv barrier close maintenance", "scripts that wait for it are blocked"),
-        ("raftkv barrier wait maintenance && ./start", "start as soon as it is open"),
-        ("raftkv barrier meet start 4 -- ./worker", "four workers start together"),
-    ),
-    writes=True,
-    takes_command=True,
-)
+VERB = Verb(actions=ACTIONS, writes=True)

@@ -20,6 +20,7 @@ from raftkv_cli import exit_codes, parent_death
 from raftkv_cli.bench_worker import KEY_PREFIX, Plan
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
+from raftkv_cli.extras import require_posix
 from raftkv_cli.output import is_terminal
 from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, Verb, integer_at_least, positive_seconds
 
@@ -94,6 +95,7 @@ class Worker:
 
 
 def run(call: Call) -> int:
+    require_posix("bench")
     plans = make_plans(call)
     workers = [call.opened.enter_context(closing(Worker(plan))) for plan in plans]
     read_reports(workers, lambda worker: worker.ready, PREPARE_SECONDS_MAX)

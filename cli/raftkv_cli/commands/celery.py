@@ -129,35 +129,37 @@ def message_document(message: HeldMessage, since: float | None) -> dict[str, obj
     }
 
 
+PREFIX = Option(
+    "--prefix",
+    f"the path of the broker's URL, {DEFAULT_PREFIX[:-1].decode()} if it has none "
+    "(default: search all keys that the user may read)",
+    "PREFIX",
+)
+LIMIT = Option(
+    "--limit", f"maximum number of held messages (default {MESSAGES})", "N", convert=integer_at_least(1, MESSAGES_MAX)
+)
 ACTIONS = {
-    "queues": Action(queues),
-    "show": Action(show, ("QUEUE",), options=("--limit",)),
+    "queues": Action(
+        queues,
+        "list the queues",
+        options=(PREFIX,),
+        description=(
+            "It prints how many messages wait in each, how many are held by workers, and the age of the oldest "
+            "waiting one, by its sender's clock."
+        ),
+        examples=(("raftkv celery queues", "all queues, with their lengths"),),
+    ),
+    "show": Action(
+        show,
+        "print who holds which task of a queue, and since about when",
+        (Argument("QUEUE", "name of the queue"),),
+        (PREFIX, LIMIT),
+        "Exit code 3: no such queue.",
+        examples=(("raftkv celery show emails --prefix shop", "for the broker raftkv://HOST:PORT/shop"),),
+    ),
 }
 
 VERB = Verb(
-    description=(
-        "The queues of Celery applications whose broker is this cluster. queues prints how many messages wait in each, "
-        "how many are held by workers, and the age of the oldest waiting one, by its sender's clock. show prints who "
-        "holds which task of QUEUE, and since about when. Neither changes anything. Exit code 3: no such queue."
-    ),
+    description="Shows the queues of Celery applications whose broker is this cluster. It changes nothing.",
     actions=ACTIONS,
-    arguments=(Argument("ACTION", "queues or show"), Argument("QUEUE", "show: name of the queue", required=False)),
-    options=(
-        Option(
-            "--prefix",
-            f"the path of the broker's URL, {DEFAULT_PREFIX[:-1].decode()} if it has none "
-            "(default: search all keys that the user may read)",
-            "PREFIX",
-        ),
-        Option(
-            "--limit",
-            f"show: maximum number of held messages (default {MESSAGES})",
-            "N",
-            convert=integer_at_least(1, MESSAGES_MAX),
-        ),
-    ),
-    examples=(
-        ("raftkv celery queues", "all queues, with their lengths"),
-        ("raftkv celery show emails --prefix shop", "who holds which task, for raftkv://HOST:PORT/shop"),
-    ),
 )

@@ -5,12 +5,12 @@ LINE...` with the words typed so far, so the script itself never has to change.
 """
 
 import os
-from importlib import import_module
+from contextlib import suppress
 from typing import Any, Mapping, Sequence
 
 from raftkv_cli.call import Call
 from raftkv_cli.output import write_bytes, write_line
-from raftkv_cli.parse import GLOBAL_OPTIONS, parse_args, verb_options
+from raftkv_cli.parse import GLOBAL_OPTIONS, action_word, all_options, parse_args
 from raftkv_cli.settings import resolve_settings
 from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb
 from raftkv_cli.verbs import VERBS, load_verb
@@ -76,29 +76,30 @@ def completions(words: Sequence[str]) -> list[str]:
     *typed, last = words or [""]
     if "--" in typed:
         return []  # the rest of the line is a command to run, not options of raftkv
-    verb = next((word for word in typed if word in VERBS), "")
-    actions = getattr(import_module(f"raftkv_cli.commands.{VERBS[verb][0]}"), "ACTIONS", ()) if verb else ()
-    options = options_of(load_verb(verb)) if verb else GLOBAL_OPTIONS
+    name = next((word for word in typed if word in VERBS), "")
+    verb = load_verb(name) if name else None
+    if verb is not None and verb.actions:
+        with suppress(UsageError, KeyError):
+            verb = verb.action(action_word(verb, typed[typed.index(name) + 1 :]))
+    options = GLOBAL_OPTIONS if verb is None else options_of(verb)
     valued = [option for option in options if option.metavar and typed and typed[-1] in (option.name, option.short)]
     if valued:
         choices = getattr(valued[0].convert, "choices", ())
-        found = list(choices or names(verb, options, typed[:-1], valued[0].name, last))
+        found = list(choices or (names(verb, typed[:-1], valued[0].name, last) if verb else ()))
     elif last.startswith("-"):
         found = [option.name for option in options]
-    elif not verb:
-        found = list(VERBS)
-    elif typed[-1] == verb:
-        found = list(actions) or names(verb, options, typed, "", last)
-    elif verb == "limits" and "set" in typed:
+    elif verb is None or verb.actions:
+        found = list(VERBS if verb is None else verb.actions)
+    elif verb.name == "limits set":
         from raftkv.wire.limit_changes import RULES
 
         found = [f"{name}=" for name in RULES]
     else:
-        found = names(verb, options, typed, "", last)
+        found = names(verb, typed, "", last)
     return [word for word in found if word.startswith(last)]
 
 
-def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: str, last: str) -> list[str]:
+def names(verb: Verb, typed: Sequence[str], option: str, last: str) -> list[str]:
     """Returns the names in the cluster that can be the value of `option`, or of the next argument if `option` is empty.
 
     The list is empty if no member answers promptly.
@@ -108,29 +109,26 @@ def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: st
     from raftkv_cli.console import answers, to_id
 
     try:
-        parsed = parse_args(typed, options)
-        route, kind = ROUTES[verb, option or next_argument(verb, parsed.arguments[1:])]
+        parsed, command = parse_args(typed, options_of(verb)), verb.name.split()
+        route, kind = ROUTES[command[0], option or next_argument(verb, len(parsed.arguments) - len(command))]
         settings = resolve_settings(parsed.options, os.environ)
     except (UsageError, ValueError, LookupError):
         return []
-    queue = to_id(os.fsencode(f"jobs:{parsed.options.get('--queue', 'jobs')}"))
+    queue = to_id(os.fsencode(f"jobs:{parsed.options.get('--queue') or os.environ.get('RAFTKV_QUEUE') or 'jobs'}"))
     answer: Mapping[str, Any] = next(answers(settings, f"{route.format(queue)}?search={quote(last)}"), {})
     rows = [row for row in answer.get("items", answer.get("members", ())) if not kind or row["kind"] == kind]
     found = [str(row.get("name") or row.get("job") or row.get("run")) for row in rows]
     return [name for name in found if "\\" not in name]  # a name that is shown with escapes cannot be typed
 
 
-def next_argument(verb: str, given: Sequence[str]) -> str:
-    """Returns the name of the argument that follows the `given` ones. Raises LookupError if there is none."""
-    action = load_verb(verb).actions.get(given[0]) if given else None
-    if action is not None:
-        return (*action.needs, *action.may_have)[len(given) - 1]
-    return load_verb(verb).arguments[len(given)].name
+def next_argument(verb: Verb, given: int) -> str:
+    """Returns the name of the argument that follows so many others. Raises LookupError if there is none."""
+    return verb.arguments[-1 if given >= len(verb.arguments) and verb.arguments[-1].repeats else given].name
 
 
 def options_of(verb: Verb) -> Sequence[Option]:
     if verb.name != "serve":
-        return verb_options(verb)
+        return all_options(verb)
     from raftkv.server.config.settings import SETTINGS
 
     rows = [Option(row.flag, row.help, row.metavar) for row in SETTINGS if not row.is_limit]

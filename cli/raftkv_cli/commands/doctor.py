@@ -12,7 +12,7 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connect import require_raftkv
-from raftkv_cli.extras import explaining_missing_packages
+from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import readable, write_line, write_table
 from raftkv_cli.spec import Option, UsageError, Verb
 
@@ -160,6 +160,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
 
     The member may be running, but its log is read only if it is stopped.
     """
+    require_linux("doctor --data-dir")
     with explaining_missing_packages("raftkv doctor --data-dir"):
         from raftkv.common.limits import DEFAULT_LIMITS
         from raftkv.server.storage.damage_notes import read as read_notes

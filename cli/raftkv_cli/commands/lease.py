@@ -8,26 +8,9 @@ from time import monotonic, sleep
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv_cli.call import Call, one_column, one_row
 from raftkv_cli.output import lease_name, named_bytes, readable
-from raftkv_cli.parse import suggestion
-from raftkv_cli.spec import Argument, Option, UsageError, Verb, converted, in_seconds, parse_lease
+from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, in_seconds, parse_lease
 
 RETRY_SECONDS = 0.5
-
-
-def run(call: Call) -> None:
-    action = call.arguments["ACTION"]
-    perform = ACTIONS.get(action)
-    if perform is None:
-        raise UsageError(
-            f"unknown action {action!r}{suggestion(action, ACTIONS)}: grant, revoke, keep-alive, ttl or list"
-        )
-    if call.flag("--once") and action != "keep-alive":
-        raise UsageError("--once belongs to keep-alive")
-    if call.flag("--keys") and perform is not time_to_live:
-        raise UsageError("--keys belongs to ttl")
-    if action == "list" and "VALUE" in call.arguments:
-        raise UsageError("list takes no more arguments")
-    perform(call)
 
 
 def grant(call: Call) -> None:
@@ -93,15 +76,11 @@ def document(lease_id: int, **more: object) -> dict[str, object]:
 
 
 def wanted_lease(call: Call) -> int:
-    if "VALUE" not in call.arguments:
-        raise UsageError(f"{call.arguments['ACTION']} needs the ID of a lease")
-    return converted("ID", call.arguments["VALUE"], parse_lease)
+    return call.argument("ID", parse_lease)
 
 
 def seconds(call: Call) -> float:
-    text = call.arguments.get("VALUE")
-    if text is None:
-        raise UsageError("grant needs a TTL in seconds")
+    text = call.arguments["TTL"]
     try:
         ttl = in_seconds(text)
     except ValueError:
@@ -111,35 +90,44 @@ def seconds(call: Call) -> float:
     return ttl
 
 
+ID = Argument("ID", "id of the lease, in hexadecimal")
 ACTIONS = {
-    "grant": grant,
-    "revoke": revoke,
-    "keep-alive": keep_alive,
-    "ttl": time_to_live,
-    "timetolive": time_to_live,  # as in etcdctl
-    "list": list_all,
+    "grant": Action(
+        grant,
+        "create a lease, and print its id",
+        (Argument("TTL", "seconds after which the lease expires unless it is renewed"),),
+        examples=(
+            ("raftkv lease grant 60", "prints an id such as 326963a02758b52a"),
+            ("raftkv put worker/7 alive --lease $(raftkv lease grant 60)", "a key that is deleted after a minute"),
+        ),
+    ),
+    "keep-alive": Action(
+        keep_alive,
+        "renew a lease until Ctrl-C",
+        (ID,),
+        (Option("--once", "renew once and exit"),),
+        "Exit code 3: the lease has ended.",
+        examples=(("raftkv lease keep-alive 326963a02758b52a --once", "the lease has its whole TTL again"),),
+    ),
+    "ttl": Action(
+        time_to_live,
+        "print the remaining seconds of a lease",
+        (ID,),
+        (Option("--keys", "also print the keys of the lease"),),
+        examples=(("raftkv lease ttl 326963a02758b52a --keys", "the remaining seconds, and then the keys"),),
+    ),
+    "list": Action(list_all, "list the ids of all leases", examples=(("raftkv lease list", "one id on each line"),)),
+    "revoke": Action(
+        revoke,
+        "end a lease now",
+        (ID,),
+        examples=(("raftkv lease revoke 326963a02758b52a", "deletes the keys of the lease"),),
+    ),
 }
 
 VERB = Verb(
-    description=(
-        "grant TTL creates a lease that expires after TTL seconds, and prints its id. "
-        "Keys that were put with --lease are deleted when it ends. keep-alive ID renews it until Ctrl-C, "
-        "ttl ID prints the remaining seconds, revoke ID ends it now. Ids are hexadecimal."
-    ),
-    run=run,
-    arguments=(
-        Argument("ACTION", "grant, revoke, keep-alive, ttl or list"),
-        Argument("VALUE", "grant: the TTL in seconds; revoke, keep-alive, ttl: the ID", required=False),
-    ),
-    options=(
-        Option("--once", "keep-alive: renew once and exit"),
-        Option("--keys", "ttl: also print the keys of the lease"),
-    ),
-    examples=(
-        ("raftkv lease grant 60", "prints an id such as 326963a02758b52a"),
-        ("raftkv put worker/7 alive --lease 326963a02758b52a", "a key that is deleted when the lease ends"),
-        ("raftkv lease keep-alive 326963a02758b52a", "renews it until Ctrl-C"),
-        ("raftkv lease ttl 326963a02758b52a --keys", "the remaining seconds and the keys of the lease"),
-    ),
+    description="A lease expires unless it is renewed. Keys that were put with --lease are deleted when it ends.",
+    actions=ACTIONS,
+    aliases={"timetolive": "ttl"},  # as in etcdctl
     writes=True,
 )

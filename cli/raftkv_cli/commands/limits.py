@@ -10,27 +10,21 @@ from raftkv_cli.call import Call
 from raftkv_cli.connect import require_raftkv
 from raftkv_cli.converters import converted
 from raftkv_cli.parse import suggestion
-from raftkv_cli.spec import Argument, UsageError, Verb
+from raftkv_cli.spec import Action, Argument, UsageError, Verb
 
-ACTIONS = ("set",)
 HEADINGS = ("name", "value", "default", "change with", "bounds")
 CHANGE_WITH = {"cluster": "limits set", "member": "each member's [limits]"}
 
 
-def run(call: Call) -> None:
-    action = call.arguments.get("ACTION")
-    if action not in (None, *ACTIONS):
-        raise UsageError(f"unknown action {action!r}: use `raftkv limits` or `raftkv limits set NAME=VALUE`")
-    changes = read_changes(call.rest) if action else {}
+def set_(call: Call) -> None:
+    changes = read_changes(call.rest)
     require_raftkv(call.settings, "limits", "the flags of each etcd member")
-    if action:
-        call.client.limits_set(changes)
-        call.show_ok()
-    else:
-        show(call)
+    call.client.limits_set(changes)
+    call.show_ok()
 
 
 def show(call: Call) -> None:
+    require_raftkv(call.settings, "limits", "the flags of each etcd member")
     values = call.client.limits()
     # Per-member limits can differ between members, so no value is shown for them.
     known = [(name, values[name], "cluster", rule.meaning) for name, rule in RULES.items()]
@@ -52,8 +46,6 @@ def shown(name: str, value: int | None) -> str:
 
 def read_changes(words: Sequence[str]) -> dict[str, int]:
     """Converts NAME=VALUE words as the configuration converts its values. Raises UsageError."""
-    if not words:
-        raise UsageError("set needs NAME=VALUE, such as txn_operations_max=1000")
     changes = {}
     for word in words:
         name, equals, text = word.removeprefix(LIMITS_PREFIX).partition("=")
@@ -71,23 +63,25 @@ def read_changes(words: Sequence[str]) -> dict[str, int]:
     return changes
 
 
-VERB = Verb(
+SET = Action(
+    set_,
+    "change limits of the running cluster, all or none",
+    (Argument("NAME=VALUE", "a limit and its new value, such as txn_operations_max=1000", repeats=True),),
     description=(
-        "Without ACTION: each limit with its value, its default and what it bounds. `set NAME=VALUE ...` changes "
-        "limits of the running cluster, all or none; it needs the role root.\n"
-        "Sizes are bytes, or a number with KiB, MiB or GiB; times are milliseconds. Limits of each member, such as "
-        "quota_bytes, are set in its configuration."
-    ),
-    run=run,
-    arguments=(
-        Argument("ACTION", "set", required=False),
-        Argument("NAME=VALUE", "set: a limit and its new value; one or more", required=False, repeats=True),
+        "This needs the role root. Sizes are bytes, or a number with KiB, MiB or GiB; times are milliseconds. Limits "
+        "of each member, such as quota_bytes, are set in its configuration."
     ),
     examples=(
-        ("raftkv limits", "shows all limits"),
         ("raftkv limits set txn_operations_max=1000", "allows larger transactions"),
         ("raftkv limits set value_bytes_max=4MiB request_bytes_max=5MiB", "a value must fit into a request"),
     ),
+)
+
+VERB = Verb(
+    run=show,
+    description="Without ACTION, prints each limit with its value, its default and what it bounds.",
+    actions={"set": SET},
+    examples=(("raftkv limits", "shows all limits"),),
     writes=True,
     default_output="table",
 )

@@ -3,22 +3,10 @@
 One command is one membership change, also with several names (joint consensus).
 """
 
-from typing import Callable
-
 from raftkv_cli.call import Call
-from raftkv_cli.spec import Argument, Option, UsageError, Verb, split_list
+from raftkv_cli.spec import Action, Argument, Option, Verb, split_list
 
 COLUMNS = ("name", "id", "role", "address", "peer_address")
-
-
-def run(call: Call) -> None:
-    action, *words = call.arguments.values()
-    if action not in ACTIONS:
-        raise UsageError(f"{action!r} is not one of {', '.join(ACTIONS)}")
-    handler, fewest, most, usage = ACTIONS[action]
-    if not fewest <= len(words) <= most:
-        raise UsageError(f"member {action} takes {usage or 'no arguments'}")
-    handler(call, *words)
 
 
 def _list(call: Call) -> None:
@@ -36,63 +24,78 @@ def _list(call: Call) -> None:
     call.show(rows, table=(COLUMNS, [[row[column] for column in COLUMNS] for row in rows]))
 
 
-def _add(call: Call, name: str, peer_address: str) -> None:
+def _add(call: Call) -> None:
+    name, peer_address = call.arguments["NAME"], call.arguments["HOST:PEERPORT"]
     member_id = call.client.member_add(name, peer_address, learner=call.flag("--learner"))
     call.show({"name": name, "id": member_id, "peer_address": peer_address}, f"{name} {member_id}")
 
 
-def _remove(call: Call, *names: str) -> None:
-    call.client.member_remove(*names, force=call.flag("--force"))
+def _remove(call: Call) -> None:
+    call.client.member_remove(*call.rest, force=call.flag("--force"))
     call.show_ok()
 
 
-def _promote(call: Call, *names: str) -> None:
-    call.client.member_change(promote=list(names), force=call.flag("--force"))
+def _promote(call: Call) -> None:
+    call.client.member_change(promote=list(call.rest), force=call.flag("--force"))
     call.show_ok()
 
 
-def _demote(call: Call, *names: str) -> None:
-    call.client.member_change(demote=list(names), force=call.flag("--force"))
+def _demote(call: Call) -> None:
+    call.client.member_change(demote=list(call.rest), force=call.flag("--force"))
     call.show_ok()
 
 
-def _replace(call: Call, old: str, new: str) -> None:
-    """`replace n1,n2 n4,n5`: n4 and n5 get the votes, n1 and n2 are removed."""
-    call.client.member_change(promote=split_list(new), remove=split_list(old), force=call.flag("--force"))
+def _replace(call: Call) -> None:
+    old, new = split_list(call.arguments["OLD,..."]), split_list(call.arguments["NEW,..."])
+    call.client.member_change(promote=new, remove=old, force=call.flag("--force"))
     call.show_ok()
 
 
-NAMES = ("NAME", "SECOND", *(f"NAME{number}" for number in range(3, 10)))
-ACTIONS: dict[str, tuple[Callable[..., None], int, int, str]] = {
-    "list": (_list, 0, 0, ""),
-    "add": (_add, 2, 2, "a name and a peer address"),
-    "remove": (_remove, 1, len(NAMES), "names"),
-    "promote": (_promote, 1, len(NAMES), "names of learners"),
-    "demote": (_demote, 1, len(NAMES), "names of voters"),
-    "replace": (_replace, 2, 2, "names of voters and names of learners, each separated by commas"),
+LEARNER = Option("--learner", "the member stays a learner until you promote it")
+FORCE = Option("--force", "make the change even if the reachable voters are no quorum afterwards")
+ACTIONS = {
+    "list": Action(_list, "list the members", examples=(("raftkv member list", "with their roles and addresses"),)),
+    "add": Action(
+        _add,
+        "announce a new member, and print its name and id",
+        (Argument("NAME", "name of the new member"), Argument("HOST:PEERPORT", "where the other members reach it")),
+        (LEARNER,),
+        "Then start it with `raftkv serve --join`, which also adds a member that was not announced.",
+        examples=(("raftkv member add n4 10.0.0.4:2380 --learner", "n4 gets no vote until it is promoted"),),
+    ),
+    "remove": Action(
+        _remove,
+        "remove members for good",
+        (Argument("NAME", "name of a member", repeats=True),),
+        (FORCE,),
+        examples=(("raftkv member remove n4", "the process of n4 stops"),),
+    ),
+    "demote": Action(
+        _demote,
+        "make voters learners",
+        (Argument("NAME", "name of a voter", repeats=True),),
+        (FORCE,),
+        examples=(("raftkv member demote n3", "n3 keeps its data up to date, but has no vote"),),
+    ),
+    "promote": Action(
+        _promote,
+        "make learners voters",
+        (Argument("NAME", "name of a learner", repeats=True),),
+        (FORCE,),
+        examples=(("raftkv member promote n3", "n3 gets a vote"),),
+    ),
+    "replace": Action(
+        _replace,
+        "remove voters, and promote learners in their place",
+        (Argument("OLD,...", "names of the voters"), Argument("NEW,...", "names of the learners")),
+        (FORCE,),
+        examples=(("raftkv member replace n2 n3", "the learner n3 gets a vote, and n2 is removed"),),
+    ),
 }
 
 VERB = Verb(
-    description=(
-        "Actions: list; add NAME HOST:PEERPORT; remove NAME...; promote NAME...; demote NAME...; replace OLD,... "
-        "NEW,...\n"
-        "Several names are changed in one step. `raftkv serve --join` adds its member automatically."
-    ),
-    run=run,
-    arguments=(
-        Argument("ACTION", f"one of {', '.join(ACTIONS)}"),
-        Argument("NAME", "name of a member", required=False),
-        Argument("SECOND", "add: the peer address; others: name of another member", required=False),
-        *(Argument(name, "name of another member", required=False) for name in NAMES[2:]),
-    ),
-    options=(
-        Option("--learner", "add: the member stays a learner until you promote it"),
-        Option("--force", "make the change even if the reachable voters are no quorum afterwards"),
-    ),
-    examples=(
-        ("raftkv member list", "the members of the cluster"),
-        ("raftkv member remove n3", "removes n3 for good; its process stops"),
-        ("raftkv member replace n1,n2 n4,n5", "n4 and n5, which have joined before, replace n1 and n2 in one step"),
-    ),
+    description="Shows and changes the members of the cluster. Several members of one command are changed in one step.",
+    actions=ACTIONS,
+    options=(LEARNER, FORCE),
     writes=True,
 )

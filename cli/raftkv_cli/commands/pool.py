@@ -4,7 +4,7 @@ import os
 import re
 from contextlib import suppress
 from functools import partial
-from typing import Any, Iterator, Mapping
+from typing import Any, Iterator, Mapping, Sequence
 
 from raftkv.client.blocking.pool import Grant
 from raftkv.client.recipes.base.adapter import blocking, run
@@ -21,7 +21,7 @@ from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
 from raftkv_cli.holding import GRACE_SECONDS, LEFTOVERS, TTL_SECONDS, grace_option, run_command, ttl_option
-from raftkv_cli.output import write_message
+from raftkv_cli.output import readable, write_message
 from raftkv_cli.spec import (
     Action,
     Argument,
@@ -317,7 +317,24 @@ def queue(call: Call) -> None:
         for row in found
     ]
     headings = ("id", "state", "token", "weight", "waited", "tenant", "wants", "why")
-    call.show([row._asdict() for row in found], table=(headings, rows))
+    jobs = jobs_of_requests(call, found)
+    if not jobs:
+        call.show([row._asdict() for row in found], table=(headings, rows))
+        return
+    # The job is the last column, so that scripts find the others where they were.
+    names = [f"{jobs[row.id]['job']} of {jobs[row.id]['job_queue']}" if row.id in jobs else "" for row in found]
+    cells = [(*row, name) for row, name in zip(rows, names, strict=True)]
+    call.show([row._asdict() | jobs.get(row.id, {}) for row in found], table=((*headings, "job"), cells))
+
+
+def jobs_of_requests(call: Call, requests: Sequence[PoolRequest]) -> dict[str, dict[str, str]]:
+    """The job and the queue of each request of `job work`, by the request's id, as far as the user may read them."""
+    if not any(request.id.startswith("job-") for request in requests):
+        return {}
+    from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
+
+    found = run(jobs_by_request(blocking(call.client)))
+    return {request: {"job": job_id, "job_queue": readable(queue)} for request, (queue, job_id) in found.items()}
 
 
 def wants(row: PoolRequest) -> str:
@@ -345,158 +362,144 @@ def explanation(row: PoolRequest) -> Iterator[str]:
             yield latest
 
 
-_SETTINGS = (*SETTINGS, "--class", "--quota", "--machines", "--share", "--tenant-weight")
-ACTIONS = {
-    "create": Action(create, ("NAME",), ("CAPACITY",), options=_SETTINGS),
-    "set": Action(set_, ("NAME",), ("CAPACITY",), options=(*_SETTINGS, *REMOVALS, "--no-share", "--replace")),
-    "list": Action(list_),
-    "machines": Action(list_machines, ("NAME",)),
-    "acquire": Action(
-        acquire,
-        ("NAME", "DEMAND"),
-        options=(
-            *("--also", "--tenant", "--as", "--weight", "--staleness", "--max-wait", "--max-run"),
-            *("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--id", "--avoid"),
-        ),
-        command=True,
-    ),
-    "release": Action(release, ("ID",), ("TOKEN",)),
-    "queue": Action(queue, (), ("NAME",), options=("--limit",)),
-    "explain": Action(explain, ("ID",)),
-    "why": Action(explain, ("ID",)),  # the old name of explain
-    "delete": Action(delete, ("NAME",)),
-}
-
-
 def on_or_off(text: str) -> bool:
     if text not in ("on", "off"):
         raise ValueError("is neither on nor off")
     return text == "on"
 
 
-WEIGHT = integer_at_least(0, 10**9)
+def weight_option(name: str, text: str) -> Option:
+    return Option(name, text, "POINTS", convert=integer_at_least(0, 10**9))
 
-VERB = Verb(
-    description=(
-        "create NAME gpu=8,mem=512 creates a pool; set changes what it names, also while the pool is in use; "
-        "delete removes it; list prints all pools. With --machines, each machine has its own capacity, "
-        "and a grant one of them (RAFTKV_GRANT_MACHINE); machines NAME lists them. "
-        "acquire NAME gpu=2 -- COMMAND waits until two GPUs are granted, then runs COMMAND. After --max-run COMMAND "
-        "gets SIGTERM, and it is killed before --notice is over, when the grant ends. Exit code 1: "
-        "the grant was lost. Exit code 4: not granted within --wait. queue prints the grants and the waiting "
-        "requests, explain ID says why a request waits. release ID withdraws a waiting request, "
-        "release ID TOKEN ends a grant."
+
+def seconds_option(name: str, text: str) -> Option:
+    return Option(name, text, "SECONDS", convert=positive_seconds)
+
+
+NAME, ID = Argument("NAME", "name of the pool"), Argument("ID", "id of the request")
+CAPACITY = Argument("CAPACITY", "the amount of each resource, as gpu=8,mem=512", required=False)
+SETTING_OPTIONS = (
+    Option(
+        "--machines",
+        "machines with their own capacity, for example m[01-18]:merges=1,mem=256",
+        "MACHINE:RESOURCE=AMOUNT;...",
     ),
-    actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", "create, set, list, machines, acquire, release, queue, explain or delete"),
-        Argument("NAME", "name of the pool; release, explain: the id of the request", required=False),
-        Argument(
-            "VALUE",
-            "create, set: the capacity; acquire: the amounts to acquire; release: the token of the grant",
-            required=False,
-        ),
+    Option("--class", "weights of the priority classes, for example urgent=100,batch=0", "CLASS=POINTS,..."),
+    Option(
+        "--quota",
+        "maximum per tenant at a time, for example ann:gpu=2;*:gpu=4, where * is each tenant without its own",
+        "TENANT:RESOURCE=AMOUNT;...",
     ),
-    options=(
-        Option(
-            "--threshold",
-            "create, set: minimum weight of a request; below it, a request waits (default 0)",
-            "POINTS",
-            convert=WEIGHT,
-        ),
-        Option("--age-weight", "create, set: weight added per hour of waiting (default 0)", "POINTS", convert=WEIGHT),
-        Option(
-            "--staleness-weight",
-            "create, set: weight added per hour of --staleness (default 0)",
-            "POINTS",
-            convert=WEIGHT,
-        ),
-        Option(
-            "--class",
-            "create, set: weights of the priority classes, for example urgent=100,batch=0",
-            "CLASS=POINTS,...",
-        ),
-        Option(
-            "--quota",
-            "create, set: maximum per tenant at a time, for example ann:gpu=2;*:gpu=4",
-            "TENANT:RESOURCE=AMOUNT;...",
-        ),
-        Option(
-            "--backfill",
-            "create, set: start smaller requests early if they cannot delay the first in the queue (default off)",
-            "on|off",
-            convert=on_or_off,
-        ),
-        Option(
-            "--max-wait",
-            "create, set: maximum time that a request waits; acquire: maximum time that this one waits",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--max-run",
-            "create, set: maximum time that a grant lasts; acquire: maximum time that this one lasts",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--notice",
-            "create, set: time between the SIGTERM after --max-run and the end of the grant (default none: "
-            "the SIGTERM comes --grace before the end)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--machines",
-            "create, set: machines with their own capacity, for example m[01-18]:merges=1,mem=256",
-            "MACHINE:RESOURCE=AMOUNT;...",
-        ),
-        Option("--remove-machines", "set: these get no more grants; grants on them do not end", "MACHINE,..."),
-        Option("--remove-resource", "set: remove these from the capacity", "RESOURCE,..."),
-        Option("--remove-class", "set: remove these priority classes", "CLASS,..."),
-        Option("--remove-quota", "set: remove the quotas of these tenants", "TENANT,..."),
-        Option("--remove-tenant-weight", "set: remove the weights of these tenants", "TENANT,..."),
-        Option("--replace", "set: the given capacity, classes, quotas or tenant weights replace all earlier ones"),
-        Option("--share", "create, set: within a class, the tenant with the smallest share of the pool is next"),
-        Option("--no-share", "set: turn --share off"),
-        Option(
-            "--tenant-weight",
-            "create, set: with --share, a tenant of weight 2 gets twice as much, for example ann=2,*=1 (default 1)",
-            "TENANT=WEIGHT,...",
-        ),
-        Option(
-            "--weight-max",
-            "create, set: highest --weight for users who do not administer the pool",
-            "POINTS",
-            convert=WEIGHT,
-        ),
-        Option("--limit", "queue: most waiting requests to print (default all)", "COUNT", convert=integer_at_least(0)),
-        Option("--avoid", "acquire: machines to avoid unless no other one is large enough", "MACHINE,..."),
-        Option("--also", "acquire: amounts from other pools, granted at the same time", "POOL:RESOURCE=AMOUNT;..."),
-        Option(
-            "--tenant", "acquire: the tenant whose quota is used; with users, the user or one of its roles", "TENANT"
-        ),
-        Option("--as", "acquire: priority class of the request", "CLASS"),
-        Option("--weight", "acquire: initial weight of the request (default 0)", "POINTS", convert=WEIGHT),
-        Option(
-            "--staleness",
-            "acquire: age of the data to process; the pool can add weight for it",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        WAIT.of("acquire"),
-        CONFLICT,
-        ttl_option("the grant is released if this process is killed").of("acquire"),
-        grace_option("the grant is lost").of("acquire"),
-        LEFTOVERS.of("acquire"),
-        Option("--id", "acquire: id of the request; refused if any pool has a request with it (default random)", "ID"),
+    Option("--share", "within a class, the tenant with the smallest share of the pool is next"),
+    Option(
+        "--tenant-weight",
+        "with --share, a tenant of weight 2 gets twice as much, for example ann=2,*=1 (default 1)",
+        "TENANT=WEIGHT,...",
     ),
-    examples=(
-        ("raftkv pool create merge machines=18,mem=2048 --max-run 7200 --notice 60", "creates a pool"),
-        ("raftkv pool create merge --machines 'm[01-18]:merges=1,mem=256'", "18 machines with 256 GB each"),
-        ("raftkv pool acquire merge machines=1,mem=64 -- ./merge.sh model-7", "runs as soon as it is granted"),
-        ("raftkv pool explain 326963a0-77aa01c2", "why does this request wait?"),
+    seconds_option("--max-wait", "maximum time that a request waits"),
+    seconds_option("--max-run", "maximum time that a grant lasts"),
+    seconds_option(
+        "--notice",
+        "time between the SIGTERM after --max-run and the end of the grant (default none: the SIGTERM comes --grace "
+        "before the end)",
     ),
-    writes=True,
-    takes_command=True,
+    Option(
+        "--backfill",
+        "start smaller requests early if they cannot delay the first in the queue (default off)",
+        "on|off",
+        convert=on_or_off,
+    ),
+    weight_option("--threshold", "minimum weight of a request; below it, a request waits (default 0)"),
+    weight_option("--age-weight", "weight added per hour of waiting (default 0)"),
+    weight_option("--staleness-weight", "weight added per hour of --staleness (default 0)"),
+    weight_option("--weight-max", "highest --weight for users who do not administer the pool"),
 )
+CHANGE_OPTIONS = (
+    Option("--no-share", "turn --share off"),
+    Option("--replace", "the given capacity, classes, quotas or tenant weights replace all earlier ones"),
+    Option("--remove-machines", "these get no more grants; grants on them do not end", "MACHINE,..."),
+    Option("--remove-resource", "remove these from the capacity", "RESOURCE,..."),
+    Option("--remove-class", "remove these priority classes", "CLASS,..."),
+    Option("--remove-quota", "remove the quotas of these tenants", "TENANT,..."),
+    Option("--remove-tenant-weight", "remove the weights of these tenants", "TENANT,..."),
+)
+REQUEST_OPTIONS = (
+    Option("--also", "amounts from other pools, granted at the same time", "POOL:RESOURCE=AMOUNT;..."),
+    Option("--tenant", "the tenant whose quota is used; with users, the user or one of its roles", "TENANT"),
+    Option("--as", "priority class of the request", "CLASS"),
+    weight_option("--weight", "initial weight of the request (default 0)"),
+    seconds_option("--staleness", "age of the data to process; the pool can add weight for it"),
+    seconds_option("--max-wait", "maximum time that this request waits, if that of the pool is longer"),
+    seconds_option("--max-run", "maximum time that this grant lasts, if that of the pool is longer"),
+    Option("--avoid", "machines to avoid unless no other one is large enough", "MACHINE,..."),
+    Option("--id", "id of the request; refused if any pool has a request with it (default random)", "ID"),
+    WAIT,
+    CONFLICT,
+    ttl_option("the grant is released if this process is killed"),
+    grace_option("the grant is lost"),
+    LEFTOVERS,
+)
+ACTIONS = {
+    "create": Action(
+        create,
+        "create a pool",
+        (NAME, CAPACITY),
+        SETTING_OPTIONS,
+        "With --machines in place of CAPACITY, each machine has its own capacity, and a grant is on one of them.",
+        examples=(
+            ("raftkv pool create gpus gpu=16,mem=2048 --max-run 7200 --notice 60", "grants end after two hours"),
+            ("raftkv pool create merge --machines 'm[01-18]:merges=1,mem=256'", "18 machines with 256 GB each"),
+        ),
+    ),
+    "set": Action(
+        set_,
+        "change a pool, also while it is in use",
+        (NAME, CAPACITY),
+        (*SETTING_OPTIONS, *CHANGE_OPTIONS),
+        "Only what is named changes.",
+        examples=(("raftkv pool set gpus gpu=32 --quota interns:gpu=4", "more GPUs, and a quota for one tenant"),),
+    ),
+    "list": Action(list_, "list the pools", examples=(("raftkv pool list", "with how much of each is used"),)),
+    "machines": Action(
+        list_machines,
+        "list the machines of a pool",
+        (NAME,),
+        examples=(("raftkv pool machines merge", "with the grants on each"),),
+    ),
+    "acquire": Action(
+        acquire,
+        "wait for a grant, and run a command while holding it",
+        (NAME, Argument("DEMAND", "the amounts to acquire, as gpu=2,mem=64")),
+        REQUEST_OPTIONS,
+        "COMMAND has RAFTKV_GRANT_ID, RAFTKV_GRANT_KEY, RAFTKV_GRANT_TOKEN and RAFTKV_GRANT_MACHINE in its "
+        "environment. After --max-run it gets SIGTERM, and it is killed before the pool's --notice is over, when the "
+        "grant ends. Without COMMAND, the id and the token are printed, and the grant is held until Ctrl-C. "
+        "Exit code 1: the grant was lost. Exit code 4: not granted within --wait.",
+        examples=(("raftkv pool acquire gpus gpu=2,mem=64 -- ./merge.sh model-7", "runs as soon as it is granted"),),
+        takes_command=True,
+    ),
+    "queue": Action(
+        queue,
+        "list the grants and the waiting requests",
+        (NAME._replace(help="name of the pool (default: all pools)", required=False),),
+        (Option("--limit", "most waiting requests to print (default all)", "COUNT", convert=integer_at_least(0)),),
+        examples=(("raftkv pool queue gpus", "also names the job of each request of `job work`"),),
+    ),
+    "explain": Action(
+        explain,
+        "say why a request waits",
+        (ID,),
+        examples=(("raftkv pool explain nightly", "for the request of `pool acquire --id nightly`"),),
+    ),
+    "release": Action(
+        release,
+        "withdraw a waiting request, or end a grant",
+        (ID, Argument("TOKEN", "token of the grant, which is needed to end one", required=False)),
+        examples=(("raftkv pool release nightly", "withdraws the request with this id"),),
+    ),
+    "delete": Action(
+        delete, "delete a pool", (NAME,), examples=(("raftkv pool delete merge", "the other pools stay"),)
+    ),
+}
+
+VERB = Verb(actions=ACTIONS, aliases={"why": "explain"}, writes=True)

@@ -113,59 +113,66 @@ def change(call: Call) -> int:
     return exit_codes.OK if found else exit_codes.NOT_FOUND
 
 
+NAME, ID = Argument("NAME", "name of the queue"), Argument("ID", "id of the item")
+PRIORITY = Option(
+    "--priority",
+    "items with a larger priority are claimed first (default 0)",
+    "NUMBER",
+    convert=integer_at_least(-PRIORITY_MAX, PRIORITY_MAX),
+)
+ATTEMPTS = Option(
+    "--attempts",
+    "mark an item as failed after this many unsuccessful claims (default: never)",
+    "NUMBER",
+    convert=integer_at_least(1, 10**6),
+)
+TTL = ttl_option("the item returns to the queue if this process is killed")
 ACTIONS = {
-    "put": Action(put, ("NAME", "VALUE"), options=("--priority",)),
+    "put": Action(
+        put,
+        "append an item, and print its id",
+        (NAME, Argument("VALUE", "the item; - reads it from standard input")),
+        (PRIORITY,),
+        examples=(("raftkv queue put merges model-7 --priority 5", "comes before the items with a lower priority"),),
+    ),
     "claim": Action(
         claim,
-        ("NAME",),
-        options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--attempts"),
-        command=True,
+        "take the next item, and run a command with it",
+        (NAME,),
+        (WAIT, CONFLICT, TTL, grace_option("the claim is lost"), LEFTOVERS, ATTEMPTS),
+        "COMMAND has RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 "
+        "bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with "
+        "0, the item is removed; otherwise, or if this process fails or is stopped by a signal, the item returns to "
+        "the queue. Without COMMAND the item is removed and printed. Exit code 4: no item within --wait.",
+        examples=(("raftkv queue claim merges -- sh -c './merge.sh \"$RAFTKV_ITEM\"'", "processes the next item"),),
+        takes_command=True,
     ),
-    "list": Action(list_, ("NAME",)),
-    "length": Action(length, ("NAME",)),
-    "remove": Action(change, ("NAME", "ID")),
-    "failed": Action(failed, ("NAME",)),
-    "retry": Action(change, ("NAME", "ID")),
+    "list": Action(
+        list_, "list the items", (NAME,), examples=(("raftkv queue list merges", "those that wait or are claimed"),)
+    ),
+    "length": Action(
+        length, "print the number of items", (NAME,), examples=(("raftkv queue length merges", "prints a number"),)
+    ),
+    "failed": Action(
+        failed,
+        "list the items that have used up their --attempts",
+        (NAME,),
+        examples=(("raftkv queue failed merges", "prints the ids that retry takes"),),
+    ),
+    "retry": Action(
+        change,
+        "return a failed item to the queue",
+        (NAME, ID),
+        description="Exit code 3: no such item.",
+        examples=(('raftkv queue retry merges "$ID"', "prints 1"),),
+    ),
+    "remove": Action(
+        change,
+        "delete an item",
+        (NAME, ID),
+        description="A command that works on it is terminated. Exit code 3: no such item.",
+        examples=(('raftkv queue remove merges "$ID"', "prints 1"),),
+    ),
 }
 
-VERB = Verb(
-    description=(
-        "put NAME VALUE appends an item (- reads it from standard input) and prints its id. "
-        "claim NAME claims the next item and runs COMMAND with RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with "
-        "the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN "
-        "in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails or "
-        "is stopped by a signal, the item returns to the queue. Without COMMAND the item is removed and printed. "
-        "Exit code 4: no item within --wait."
-    ),
-    actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", "put, claim, list, length, remove, failed or retry"),
-        Argument("NAME", "name of the queue", required=False),
-        Argument("VALUE", "put: the item; remove, retry: the id of the item", required=False),
-    ),
-    options=(
-        Option(
-            "--priority",
-            "put: items with a larger priority are claimed first (default 0)",
-            "NUMBER",
-            convert=integer_at_least(-PRIORITY_MAX, PRIORITY_MAX),
-        ),
-        WAIT.of("claim"),
-        CONFLICT,
-        ttl_option("the item returns to the queue if this process is killed").of("claim"),
-        Option(
-            "--attempts",
-            "claim: mark an item as failed after this many unsuccessful claims (default: never)",
-            "NUMBER",
-            convert=integer_at_least(1, 10**6),
-        ),
-        grace_option("the claim is lost").of("claim"),
-        LEFTOVERS.of("claim"),
-    ),
-    examples=(
-        ("raftkv queue put merges model-7 --priority 5", "prints the id of the item"),
-        ("raftkv queue claim merges -- sh -c './merge.sh \"$RAFTKV_ITEM\"'", "processes the next item"),
-    ),
-    writes=True,
-    takes_command=True,
-)
+VERB = Verb(actions=ACTIONS, writes=True)

@@ -14,7 +14,7 @@ from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import AuthFailed, Corruption, RaftKVError, UserEmpty
 from raftkv_cli.call import Call
-from raftkv_cli.extras import explaining_missing_packages
+from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import write_message
 from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
@@ -27,6 +27,7 @@ TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
 
 
 def run(call: Call) -> None:
+    require_linux("recover")
     with explaining_missing_packages("raftkv recover"):
         from raftkv.common.limits import DEFAULT_LIMITS
         from raftkv.server.storage import recovery
@@ -225,7 +226,7 @@ VERB = Verb(
     ),
     run=run,
     options=(
-        Option("--data-dir", "data directory of the remaining member; required", "DIR"),
+        Option("--data-dir", "data directory of the remaining member; required", "DIR", is_required=True),
         Option("--without-users", "leave out users and roles, and disable authentication: when no root can log in"),
         Option("--without-log", "use only what the store has: when the log is missing or cannot be read"),
         Option("--force", "go on although a running member has a newer log; the writes that only it has are lost"),

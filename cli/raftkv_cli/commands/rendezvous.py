@@ -93,37 +93,43 @@ def document(one: RendezvousRun) -> dict[str, object]:
     return {**one._asdict(), "participants": [who._asdict() for who in one.participants]}
 
 
+RUN = Argument("RUN", "id of the run")
 ACTIONS = {
-    "list": Action(list_, (), ("PREFIX",), options=("--limit", "--after")),
-    "show": Action(show, ("RUN",)),
-    "close": Action(close, ("RUN",), options=("--reason",)),
+    "list": Action(
+        list_,
+        "list the runs that the user may read",
+        (Argument("PREFIX", "what the ids start with", required=False),),
+        (
+            Option("--limit", "maximum number of runs (default: all)", "N", convert=integer_at_least(1)),
+            Option("--after", "only runs whose ids follow this one, for the next page", "RUN"),
+        ),
+        "A run is waiting for participants, running or open (a store), ended, failed, closed by close, or gone: none "
+        "of its participants responds any more, and its keys expire.",
+        examples=(("raftkv rendezvous list", "all runs, and who is missing"),),
+    ),
+    "show": Action(
+        show,
+        "print who takes part, who is missing, and why the round began",
+        (RUN,),
+        description="Exit code 3: no such run.",
+        examples=(("raftkv rendezvous show run-7", "the nodes of one job by rank"),),
+    ),
+    "close": Action(
+        close,
+        "end a run",
+        (RUN,),
+        (Option("--reason", "text for the logs of the participants", "TEXT"),),
+        "The agents of torchrun stop their workers, and log the reason with the user and the host. Others get "
+        "lock_lost with it: from a write at once, from a wait within the run's ttl. Exit code 3: no such run.",
+        examples=(("raftkv rendezvous close run-7 --reason 'host b is down'", "ends the job on all nodes"),),
+    ),
 }
 
 VERB = Verb(
     description=(
-        "The runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, "
-        "and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). list prints those that "
-        "the user may read, "
-        "with PREFIX only those whose ids start with it. show prints who takes part, who is missing, "
-        "and why the round began. close ends a run: the agents of torchrun stop their workers and log the reason with "
-        "the user and the host; others get lock_lost with it, from a write at once, from a wait within the run's ttl. "
-        "A run is waiting for participants, running or open (a store), ended, failed, closed by close, or gone: "
-        "none of its participants responds any more, and its keys expire. Exit code 3: no such run."
+        "Shows and ends the runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, and of "
+        "kv.rendezvous or torch-proxy (kind `store`, with unknown participants)."
     ),
     actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", "list, show or close"),
-        Argument("NAME", "the id of the run; list: what the ids start with", required=False),
-    ),
-    options=(
-        Option("--limit", "list: maximum number of runs (default: all)", "N", convert=integer_at_least(1)),
-        Option("--after", "list: only runs whose ids follow this one, for the next page", "RUN"),
-        Option("--reason", "close: text for the logs of the participants", "TEXT"),
-    ),
-    examples=(
-        ("raftkv rendezvous list", "all runs, and who is missing"),
-        ("raftkv rendezvous show run-7", "the nodes of one job by rank"),
-        ("raftkv rendezvous close run-7 --reason 'host b is down'", "ends the job on all nodes"),
-    ),
     writes=True,
 )

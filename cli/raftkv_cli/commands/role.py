@@ -38,9 +38,10 @@ def quota_text(kind: str, quota: Quota) -> str:
 
 
 def set_quota(call: Call) -> None:
-    limits = {option[2:].replace("-", "_"): call.options[option] for option in QUOTAS if option in call.options}
+    names = [option.name for option in QUOTAS]
+    limits = {name[2:].replace("-", "_"): call.options[name] for name in names if name in call.options}
     if not limits:
-        raise UsageError(f"set-quota needs at least one of {', '.join(QUOTAS)}")
+        raise UsageError(f"set-quota needs at least one of {', '.join(names)}")
     call.client.role_set_quota(call.arguments["ROLE"], **limits)
     call.show_ok()
 
@@ -99,56 +100,62 @@ def document(permission: Permission) -> dict[str, Any]:
     }
 
 
-RANGES = ("--prefix", "--from-key", "--all")
-QUOTAS = ("--bytes", "--leases", "--pool-requests")
+ROLE = Argument("ROLE", "name of the role")
+KEYS = (
+    Argument("KEY", "a key, or the first key of a range"),
+    Argument("RANGE_END", "the first key after the range", required=False),
+)
+RANGES = (
+    Option("--prefix", "all keys that start with KEY"),
+    Option("--from-key", "KEY and all keys after it"),
+    Option("--all", "required with an empty KEY and --prefix or --from-key, which means every key"),
+)
+COUNT = or_none(integer_at_least(0))
+QUOTAS = (
+    Option(
+        "--bytes",
+        "size of the keys and values that the role may write, such as 1GiB",
+        "SIZE",
+        convert=or_none(in_bytes),
+    ),
+    Option("--leases", "leases of all users of the role", "N", convert=COUNT),
+    Option("--pool-requests", "granted and waiting requests of pools of all users of the role", "N", convert=COUNT),
+)
 ACTIONS = {
-    "add": Action(add, ("ROLE",)),
-    "delete": Action(delete, ("ROLE",)),
-    "get": Action(get, ("ROLE",)),
-    "list": Action(list_all),
-    "grant-permission": Action(grant, ("ROLE", "KIND", "KEY"), ("RANGE_END",), RANGES),
-    "revoke-permission": Action(revoke, ("ROLE", "KEY"), ("RANGE_END",), RANGES),
-    "set-quota": Action(set_quota, ("ROLE",), (), QUOTAS),
+    "add": Action(add, "create a role", (ROLE,), examples=(("raftkv role add jobs", "it has no permissions yet"),)),
+    "grant-permission": Action(
+        grant,
+        "let a role read or write keys",
+        (ROLE, Argument("KIND", "read, write or readwrite"), *KEYS),
+        RANGES,
+        examples=(("raftkv role grant-permission jobs readwrite jobs/ --prefix", "all keys that start with jobs/"),),
+    ),
+    "revoke-permission": Action(
+        revoke,
+        "take a permission from a role",
+        (ROLE, *KEYS),
+        RANGES,
+        "Name exactly the range that was granted.",
+        examples=(("raftkv role revoke-permission jobs jobs/ --prefix", "the permission for the prefix jobs/"),),
+    ),
+    "set-quota": Action(
+        set_quota,
+        "limit what the users of a role can take",
+        (ROLE,),
+        QUOTAS,
+        "Only the quotas that are named change. The value none removes one.",
+        examples=(("raftkv role set-quota jobs --bytes 1GiB --leases 5000", "for all its users together"),),
+    ),
+    "get": Action(
+        get,
+        "print the permissions and quotas of a role",
+        (ROLE,),
+        examples=(("raftkv role get jobs", "also shows how much of each quota is used"),),
+    ),
+    "list": Action(list_all, "list the roles", examples=(("raftkv role list", "one name on each line"),)),
+    "delete": Action(
+        delete, "delete a role", (ROLE,), examples=(("raftkv role delete jobs", "its users lose its permissions"),)
+    ),
 }
 
-VERB = Verb(
-    description=(
-        "Actions: add ROLE; delete ROLE; get ROLE; list; grant-permission ROLE KIND KEY [RANGE_END]; "
-        "revoke-permission ROLE KEY [RANGE_END]; set-quota ROLE.\n"
-        "KIND is read, write or readwrite. revoke-permission needs exactly the range that was granted. "
-        "set-quota changes only the quotas that it names; the value none removes one."
-    ),
-    actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", f"one of {', '.join(ACTIONS)}"),
-        Argument("NAME", "name of the role", required=False),
-        Argument("VALUE", "grant-permission: KIND; revoke-permission: KEY", required=False),
-        Argument("MORE", "grant-permission: KEY; revoke-permission: RANGE_END", required=False),
-        Argument("FURTHER", "grant-permission: RANGE_END", required=False),
-    ),
-    options=(
-        Option("--prefix", "all keys that start with KEY"),
-        Option("--from-key", "KEY and all keys after it"),
-        Option("--all", "required with an empty KEY and --prefix or --from-key, which means every key"),
-        Option(
-            "--bytes",
-            "set-quota: size of the keys and values that the role may write, such as 1GiB",
-            "SIZE",
-            convert=or_none(in_bytes),
-        ),
-        Option("--leases", "set-quota: leases of all users of the role", "N", convert=or_none(integer_at_least(0))),
-        Option(
-            "--pool-requests",
-            "set-quota: their granted and waiting requests of pools",
-            "N",
-            convert=or_none(integer_at_least(0)),
-        ),
-    ),
-    examples=(
-        ("raftkv role add jobs", "creates a role without permissions"),
-        ("raftkv role grant-permission jobs readwrite jobs/ --prefix", "all keys that start with jobs/"),
-        ("raftkv role set-quota jobs --bytes 1GiB --leases 5000", "limits what its users can take"),
-        ("raftkv role get jobs", "prints its permissions, its quotas and their use"),
-    ),
-    writes=True,
-)
+VERB = Verb(actions=ACTIONS, writes=True)

@@ -16,10 +16,10 @@ from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
 from raftkv_cli.connect import open_client, require_raftkv
-from raftkv_cli.extras import explaining_missing_packages
+from raftkv_cli.extras import explaining_missing_packages, require_linux, require_posix
 from raftkv_cli.output import write_bytes, write_message
 from raftkv_cli.progress import ProgressLine
-from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
+from raftkv_cli.spec import Action, Argument, Failed, Option, UsageError, Verb, age
 
 if TYPE_CHECKING:
     from raftkv.server.storage.etcd_file.contents import EtcdContents
@@ -31,20 +31,9 @@ NO_CHECKSUM = "this file has no checksum, so a changed value in it cannot be not
 STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
 
 
-def run(call: Call) -> None:
-    handler = ACTIONS.get(call.arguments["ACTION"])
-    if handler is None:
-        raise UsageError(f"{call.arguments['ACTION']!r} is not one of {', '.join(ACTIONS)}")
-    for option, action in ACTION_OF_OPTION.items():
-        if option in call.options and action != call.arguments["ACTION"]:
-            raise UsageError(f"{option} is an option of `snapshot {action}`")
-    if not call.arguments["FILE"]:
-        raise UsageError("FILE is empty")
-    with explaining_missing_packages("raftkv snapshot"):
-        handler(call)
-
-
+@explaining_missing_packages("raftkv snapshot")
 def save(call: Call) -> None:
+    require_posix("snapshot save")
     from raftkv.wire.backup import TRAILER_BYTES
     from raftkv_cli import backup_folder
 
@@ -165,7 +154,9 @@ def fetch(
             raise type(error)(f"{error.message}; {advice}") from None
 
 
+@explaining_missing_packages("raftkv snapshot")
 def status(call: Call) -> None:
+    require_posix("snapshot status")
     from raftkv.server.storage.restore_sources import open_etcd_file
     from raftkv.server.store.backup import inspect
 
@@ -210,7 +201,9 @@ def show_etcd_file(call: Call, etcd: "EtcdContents") -> None:
     call.show(document, table=(("what", "value"), {**document, "members": " ".join(etcd.members)}.items()))
 
 
+@explaining_missing_packages("raftkv snapshot")
 def restore(call: Call) -> None:
+    require_linux("snapshot restore")
     from raftkv.common.limits import DEFAULT_LIMITS, show_limit
     from raftkv.server.config.config import limits_in
     from raftkv.server.storage.recovery import restore as restore_backup
@@ -287,44 +280,50 @@ def keeping_time(text: str) -> float:
     return BareNumber(seconds) if text[-1].isdigit() and seconds < BARE_SECONDS_MIN else seconds
 
 
-ACTION_OF_OPTION = {
-    **dict.fromkeys(("--keep", "--stale"), "save"),
-    **dict.fromkeys(("--data-dir", "--replace", "--name", "--without-users", "--raise-revision"), "restore"),
-}
-ACTIONS = {"save": save, "status": status, "restore": restore}
-
-VERB = Verb(
-    description=(
-        "save FILE saves all data (-: to standard output; a folder: a file named after the time in it). "
-        "It takes the first of --endpoints whose\n"
-        "member a quorum confirms to be current. status FILE verifies a saved file and describes its content.\n"
-        "restore FILE creates a data directory for a new cluster with one member; others can then --join it. "
-        "Its revision is above\n"
-        "those of earlier clusters, so that no fencing token is given out twice.\n"
-        "status and restore also read a snapshot of etcd, or member/snap/db of a stopped etcd. "
-        "Its revision, history,\n"
-        "leases and users are kept."
-    ),
-    run=run,
-    arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"), Argument("FILE", "the backup file")),
-    options=(
-        Option("--keep", "save, into a folder: then delete backups that are older", "TIME", convert=keeping_time),
-        Option("--stale", "save: in an emergency, take what a member has, although no quorum confirms it"),
-        Option("--data-dir", "restore: the new data directory; must be empty or not exist", "DIR"),
-        Option("--replace", "restore: the directory may have a member's data; it is kept aside"),
-        Option("--name", "restore: name of the member that will use the directory", "NAME"),
-        Option("--without-users", "restore: leave out users and roles, and disable authentication"),
-        Option("--raise-revision", "restore, from etcd: the file lacks etcd's last writes, so treat it as a backup"),
-    ),
-    examples=(
-        ("raftkv snapshot save backup.rkv --endpoints n1:2379", "saves all data, from n1"),
-        ("raftkv snapshot save /backup --keep 7d", "saves into a folder, and deletes what is older than a week"),
-        ("raftkv snapshot save - | gzip > backup.gz", "the same, compressed"),
-        ("raftkv snapshot status backup.rkv", "verifies the file"),
+SOURCE = Argument("FILE", "a backup, a snapshot of etcd, or member/snap/db of a stopped etcd")
+ACTIONS = {
+    "save": Action(
+        save,
+        "save all data to a file",
+        (Argument("FILE", "the new file; a folder gets a file that is named after the time; - is standard output"),),
         (
-            "raftkv snapshot restore old.rkv --data-dir DIR --name n1 --cluster-name prod",
-            "creates a new cluster from it",
+            Option("--keep", "with a folder: then delete backups that are older", "TIME", convert=keeping_time),
+            Option("--stale", "in an emergency, take what a member has, although no quorum confirms it"),
         ),
-        ("raftkv snapshot restore etcd.db --data-dir DIR --name n1", "creates one with the data of etcd"),
+        "It takes the first of --endpoints whose member a quorum confirms to be current.",
+        examples=(
+            ("raftkv snapshot save backup.rkv", "saves all data"),
+            ("raftkv snapshot save backups --keep 7d", "saves into a folder, and deletes what is older than a week"),
+            ("raftkv snapshot save - | gzip > backup.gz", "saves all data, compressed"),
+        ),
     ),
-)
+    "status": Action(
+        status,
+        "verify a saved file, and describe its content",
+        (SOURCE,),
+        examples=(("raftkv snapshot status backup.rkv", "exit code 1 if the file is damaged"),),
+    ),
+    "restore": Action(
+        restore,
+        "create the data directory of a new cluster from a file",
+        (SOURCE,),
+        (
+            Option("--data-dir", "the new data directory; must be empty or not exist", "DIR", is_required=True),
+            Option("--name", "name of the member that will use the directory", "NAME", is_required=True),
+            Option("--replace", "the directory may have a member's data; it is kept aside"),
+            Option("--without-users", "leave out users and roles, and disable authentication"),
+            Option("--raise-revision", "for a file of etcd that lacks etcd's last writes: treat it as a backup"),
+        ),
+        "The cluster has one member, and others can then --join it. After a backup, its revision is above those of "
+        "earlier clusters, so that no fencing token is given out twice. Of a file of etcd, the revision, history, "
+        "leases and users are kept.",
+        examples=(
+            (
+                "raftkv snapshot restore backup.rkv --data-dir n1 --name n1 --cluster-name prod",
+                "then start it with `raftkv serve`",
+            ),
+        ),
+    ),
+}
+
+VERB = Verb(actions=ACTIONS)

@@ -48,7 +48,13 @@ def run(call: Call) -> int:
 
 
 NUMBERS = (
-    Option("--min-replicas", "replicas that a quorum needs; required", "NUMBER", convert=integer_at_least(1)),
+    Option(
+        "--min-replicas",
+        "replicas that a quorum needs; required",
+        "NUMBER",
+        convert=integer_at_least(1),
+        is_required=True,
+    ),
     Option(
         "--join-timeout-ms",
         "time for which a quorum waits for replicas that have not joined it (default 60000)",
@@ -73,7 +79,7 @@ NUMBERS = (
 VERB = Verb(
     run=run,
     options=(
-        Option("--job", "id of the job; required, and the same on all its hosts", "ID"),
+        Option("--job", "id of the job; required, and the same on all its hosts", "ID", is_required=True),
         *NUMBERS,
         grace_option("the job has ended"),
         LEFTOVERS,

@@ -10,12 +10,14 @@ from raftkv.common.queued_output import queue_output
 from raftkv.errors import ConfigError
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
+from raftkv_cli.extras import require_posix
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least, positive_seconds
 
 DEFAULT_LISTEN = "127.0.0.1:29500"
 
 
 def run(call: Call) -> None:
+    require_posix("torch-proxy")
     run_id = call.text("--run-id")
     if not run_id:
         raise UsageError("--run-id is required: it separates the keys of this job from those of other jobs")
@@ -61,7 +63,7 @@ VERB = Verb(
     run=run,
     options=(
         Option("--listen", f"address to listen on (default {DEFAULT_LISTEN}); port 0 selects a free port", "HOST:PORT"),
-        Option("--run-id", "id of the job; required, and the same for all its proxies", "RUN"),
+        Option("--run-id", "id of the job; required, and the same for all its proxies", "RUN", is_required=True),
         Option("--round", "number of the job's restart (default 0)", "NUMBER", convert=integer_at_least(0)),
         Option(
             "--ttl",

@@ -5,10 +5,12 @@ txn_script.py parses the text. This module converts it to a transaction of the c
 
 import operator
 import sys
+from contextlib import suppress
 from typing import Any, Callable, Sequence
 
 from raftkv.client.results import DeleteResult, OperationResult, PutResult, RangeResult, TxnResult
 from raftkv.client.sansio import txn as client_txn
+from raftkv.errors import LeaseNotFound
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -41,7 +43,7 @@ def run(call: Call) -> int:
         script = parse_parts(*ask()) if asks else parse_script(read_text(name, bytes_max=SCRIPT_BYTES_MAX))
     except ScriptError as error:
         raise Failed(f"{source}: {error}") from None
-    transaction = call.client.txn().if_(*map(comparison, script.comparisons))
+    transaction = call.client.txn().if_(*(comparison(call, item) for item in script.comparisons))
     result = transaction.then(*map(operation, script.success)).else_(*map(operation, script.failure)).commit()
     show(call, with_whole_ranges(call, script.success if result.succeeded else script.failure, result))
     return exit_codes.OK if result.succeeded or script.failure else exit_codes.FAILED
@@ -61,8 +63,12 @@ def ask() -> list[list[Line]]:
     return parts
 
 
-def comparison(item: Comparison) -> client_txn.Compare:
-    return RESULTS[item.result](TARGETS[item.target](item.key), item.operand)
+def comparison(call: Call, item: Comparison) -> client_txn.Compare:
+    operand = item.operand
+    if item.decimal:  # about one id in 2,000 can be read in both ways: it is decimal if there is such a lease
+        with suppress(LeaseNotFound):
+            operand = call.client.lease_ttl(item.decimal).id
+    return RESULTS[item.result](TARGETS[item.target](item.key), operand)
 
 
 def range_end_of(item: Operation) -> bytes:

@@ -68,38 +68,55 @@ def revoke_role(call: Call) -> None:
     call.show_ok()
 
 
+NAME, ROLE = Argument("NAME", "name of the user"), Argument("ROLE", "name of the role")
+PASSWORD = (
+    Option("--new-user-password", "the new password; without it you are prompted", "PASSWORD"),
+    Option("--empty-password", "required with an empty password, with which anybody can log in"),
+)
+PROMPT = "The password is prompted for on a terminal, and otherwise read as a line from standard input."
 ACTIONS = {
-    "add": Action(add, ("NAME",), options=("--new-user-password", "--empty-password", "--no-password")),
-    "delete": Action(delete, ("NAME",)),
-    "get": Action(get, ("NAME",)),
-    "list": Action(list_all),
-    "passwd": Action(change_password, ("NAME",), options=("--new-user-password", "--empty-password")),
-    "grant-role": Action(grant_role, ("NAME", "ROLE")),
-    "revoke-role": Action(revoke_role, ("NAME", "ROLE")),
+    "add": Action(
+        add,
+        "create a user",
+        (NAME._replace(help="name of the user, or NAME:PASSWORD"),),
+        (*PASSWORD, Option("--no-password", "a user without a password, who logs in with a client certificate")),
+        PROMPT,
+        examples=(("raftkv user add ann", "prompts for the password"),),
+    ),
+    "passwd": Action(
+        change_password,
+        "change the password of a user",
+        (NAME,),
+        PASSWORD,
+        PROMPT,
+        examples=(("raftkv user passwd ann < password.txt", "takes the first line of the file"),),
+    ),
+    "grant-role": Action(
+        grant_role,
+        "give a user a role",
+        (NAME, ROLE),
+        examples=(("raftkv user grant-role ann root", "the role root permits everything"),),
+    ),
+    "revoke-role": Action(
+        revoke_role,
+        "take a role from a user",
+        (NAME, ROLE),
+        examples=(("raftkv user revoke-role ann root", "the other roles of ann stay"),),
+    ),
+    "get": Action(
+        get, "print the roles of a user", (NAME,), examples=(("raftkv user get ann", "one role on each line"),)
+    ),
+    "list": Action(list_all, "list the users", examples=(("raftkv user list", "one name on each line"),)),
+    "delete": Action(
+        delete, "delete a user", (NAME,), examples=(("raftkv user delete ann", "ann can no longer log in"),)
+    ),
 }
 
 VERB = Verb(
     description=(
-        "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; "
-        "revoke-role NAME ROLE.\n"
-        "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, "
-        "create the user root, grant it the role root, and run `raftkv auth enable`."
+        "Manages users and their roles. To get started, create the user root, grant it the role root, and run "
+        "`raftkv auth enable`."
     ),
     actions=ACTIONS,
-    arguments=(
-        Argument("ACTION", f"one of {', '.join(ACTIONS)}"),
-        Argument("NAME", "name of the user", required=False),
-        Argument("VALUE", "grant-role, revoke-role: name of the role", required=False),
-    ),
-    options=(
-        Option("--new-user-password", "add, passwd: the new password; without it you are prompted", "PASSWORD"),
-        Option("--empty-password", "add, passwd: required with an empty password, with which anybody can log in"),
-        Option("--no-password", "add: a user without a password, who logs in with a client certificate"),
-    ),
-    examples=(
-        ("raftkv user add root", "creates the first user and prompts for its password"),
-        ("raftkv user grant-role root root", "grants the role that permits everything"),
-        ("raftkv --user root user list", "after authentication is enabled"),
-    ),
     writes=True,
 )

@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
 from raftkv.client.recipes.jobs.model.job import CANCELLED, RUNNING, Job
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli.job_work import launch
-from raftkv_cli.job_work.causes import cause_of, last_lines
+from raftkv_cli.job_work.causes import advice_on_missing_file, cause_of, last_lines
 from raftkv_cli.job_work.state import Held, Record
 from raftkv_cli.job_work.supervisor import Deadlines, Ending, Order
 from raftkv_cli.supervision.supervisor import MARK_VARIABLE, lease_clock, with_mark
@@ -76,6 +76,8 @@ class Setup(NamedTuple):
     say: Callable[[str], None]
     guards: Sequence[int] = ()
     """The sockets of guards.py. Each supervisor inherits them, so they stay bound for as long as any job runs."""
+    directory: str = ""
+    """The worker's own directory, in which the jobs run that name none."""
 
 
 class Attempt:
@@ -87,7 +89,7 @@ class Attempt:
         self._started = started
         self._claim = started.claim
         self._record = Record(setup.state, os.urandom(8).hex())
-        self._log_path = launch.log_path(setup.logs, started)
+        self.log_path = launch.log_path(setup.logs, started)
         self._interruption: Interruption | None = None
 
     async def run(self) -> None:
@@ -110,7 +112,7 @@ class Attempt:
         if self._setup.stopping.is_set():
             await self._claim.nack()
             return
-        self._say(f"attempt {self._claim.job.attempt} starts, with its output in {self._log_path}")
+        self._say(f"attempt {self._claim.job.attempt} starts, with its output in {self.log_path}")
         # Store the log's path in the background, so that an outage does not delay the start of the command.
         listing = asyncio.create_task(self._store_log() if self._claim.rank < RANKS_LISTED_MAX else asyncio.sleep(0))
         try:
@@ -189,7 +191,7 @@ class Attempt:
             MARK_VARIABLE: with_mark(self._record.mark),
         }
         times = (setup.grace_seconds, self._deadlines())
-        return Order(words, directory, environment, self._log_path, *times, descriptor, setup.memory_events_path)
+        return Order(words, directory, environment, self.log_path, *times, descriptor, setup.memory_events_path)
 
     def _deadlines(self) -> Deadlines:
         # The clock is read before the validities, so a pause of this process can only make the deadlines earlier.
@@ -227,7 +229,7 @@ class Attempt:
         """Reports the attempt to the cluster as succeeded, failed or given back."""
         claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
         if ending.log_problem:
-            self._say(f"output is missing in {self._log_path}: {ending.log_problem}")
+            self._say(f"output is missing in {self.log_path}: {ending.log_problem}")
         # Check first whether the command was stopped. Its exit code does not show that: a training script that is
         # stopped may exit with 0.
         if ending.was_stopped and interruption is not None and not interruption.is_lost:
@@ -245,8 +247,9 @@ class Attempt:
             await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem)
         if cause:
             self._say(f"failed: {cause}")
+            advice = advice_on_missing_file(ending, claim.job, self._setup.machine, self._setup.directory)
             try:
-                await claim.fail(f"{cause}: {result}" if result else cause)
+                await claim.fail((f"{cause}: {result}" if result else cause) + advice)
             except FencingTokenStale:  # usually another machine of the job has reported its failure first
                 await self._report_claim_ended(ending)
         else:
@@ -266,7 +269,7 @@ class Attempt:
         with suppress(FencingTokenStale, JobNotFound):
             await claim.nack()
         try:
-            job = await store_late_lines(claim, self._setup.machine, self._log_path, last_lines(ending.tail))
+            job = await store_late_lines(claim, self._setup.machine, self.log_path, last_lines(ending.tail))
             reason = why_ended(claim.job, job)
         except JobNotFound:
             reason = "it was removed"
@@ -277,7 +280,15 @@ class Attempt:
 
     async def _store_log(self, lines: str = "", problem: str = "") -> None:
         try:
-            await store_log(self._claim, self._setup.machine, self._log_path, last_lines=lines, problem=problem)
+            await store_log(
+                self._claim,
+                self._setup.machine,
+                self.log_path,
+                last_lines=lines,
+                problem=problem,
+                devices=self._started.devices,
+                directory="" if self._claim.job.directory else self._setup.directory,
+            )
         except FencingTokenStale:
             pass  # the report that follows says why the claim has ended
         except RaftKVError as error:  # for example over quota; the job's state matters more, and is reported next

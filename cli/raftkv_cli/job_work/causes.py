@@ -4,12 +4,16 @@ import re
 import signal
 from typing import Final
 
+from raftkv.client.recipes.jobs.model.job import Job
 from raftkv_cli.job_work.supervisor import Ending
 
 LINES_MAX: Final = 20
 LINE_LETTERS_MAX: Final = 500
 SIGNALLED: Final = 128
-SHELL_EXIT_CODES: Final = {126: "a command is not executable", 127: "a command was not found"}
+NOT_FOUND: Final = 127
+SHELL_EXIT_CODES: Final = {126: "a command is not executable", NOT_FOUND: "a command was not found"}
+MISSING_LINES: Final = 3
+"""A missing file counts as the cause of a failure only in this many lines at the end of the output."""
 
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _GPU_MEMORY: Final = re.compile(
@@ -17,6 +21,9 @@ _GPU_MEMORY: Final = re.compile(
 )
 # What launchers, data loaders and shells print when a child was killed, before they exit with a code of their own.
 _CHILD_KILLED: Final = re.compile(r"SIGKILL|\bKilled\b")
+_MISSING: Final = re.compile(
+    r"No such file or directory|: (command )?not found|No module named|can't cd to|cannot open"
+)
 
 
 def cause_of(ending: Ending) -> str:
@@ -33,6 +40,22 @@ def cause_of(ending: Ending) -> str:
     if ending.code in SHELL_EXIT_CODES:
         return f"{how} ({SHELL_EXIT_CODES[ending.code]})"
     return f"{how} (as after {name})" if name and ending.code > 0 else how
+
+
+def advice_on_missing_file(ending: Ending, job: Job, machine: str, own_directory: str) -> str:
+    """Returns where a job without --here ran, if it has failed for a missing file or command. Otherwise "".
+
+    The text continues the job's error. `own_directory` is that of the worker.
+    """
+    is_here = bool(job.directory) and "PATH" in job.env
+    lines = ending.problem or "\n".join(last_lines(ending.tail).split("\n")[-MISSING_LINES:])
+    if is_here or lines.startswith("cannot enter") or not (ending.code == NOT_FOUND or _MISSING.search(lines)):
+        return ""
+    path = "" if "PATH" in job.env else " with the worker's PATH"
+    return (
+        f"; it ran in {job.directory or own_directory} on {machine}{path}: submit it with --here to use your own "
+        "directory and environment"
+    )
 
 
 def last_lines(tail: str) -> str:

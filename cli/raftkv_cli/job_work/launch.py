@@ -98,7 +98,12 @@ def log_path(logs: str, started: "Started") -> str:
     claim = started.claim
     rank = f".rank{claim.rank}" if claim.job.workers > 1 else ""
     name = f"{file_name(claim.id)}.{claim.job.attempt}{rank}.{claim.token}.log"
-    return os.path.join(logs, file_name(started.queue), name)
+    return os.path.join(log_directory(logs, started.queue), name)
+
+
+def log_directory(logs: str, queue: str) -> str:
+    """Returns the directory with the logs of one queue. The readers of that queue get no file from any other."""
+    return os.path.join(logs, file_name(queue))
 
 
 def file_name(text: str) -> str:

@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any, Callable, Final, Iterator, Mapping
 
 import raftkv
+from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.fleet.log_transfer import LogServer
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
@@ -38,9 +40,8 @@ MESSAGES_MAX: Final = 1000
 PR_SET_DUMPABLE: Final = 4
 
 
-def work(call: Call, given: Mapping[str, object]) -> None:
+def work(call: Call, queues: list[str], given: Mapping[str, object]) -> None:
     """Runs the worker. `given` has the resources from --resources. Raises UsageError, Failed and RaftKVError."""
-    queues = list(dict.fromkeys(call.parts("--queue"))) if "--queue" in call.options else ["jobs"]
     if not queues or not all(queues):
         raise UsageError("--queue is empty")
     if not call.text("--logs"):
@@ -77,6 +78,7 @@ def work(call: Call, given: Mapping[str, object]) -> None:
             memory_events_path=hardware.memory_events_path(),
             stopping=asyncio.Event(),
             say=say,
+            directory=os.getcwd(),
         )
         has = ",".join(f"{each}={amount}" for each, amount in resources.items())
         say(f"worker {worker} has {has} for the jobs of {','.join(queues)}")
@@ -137,13 +139,16 @@ async def serve(
         for number in STOPPING:
             if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
                 asyncio.get_running_loop().add_signal_handler(number, stop, number)
-        await run_jobs(setup, machine, gpus, idle_timeout)
+        written: set[str] = set()
+        server = LogServer(kv, setup.machine, written)
+        serving = [server.serve(prefix_of(name), launch.log_directory(setup.logs, name)) for name in queues]
+        await side_by_side(run_jobs(setup, machine, gpus, idle_timeout, written), *serving)
         if not received:
             setup.say("ending, because no job has run within --idle-timeout")
 
 
-async def run_jobs(setup: Setup, machine: Machine, gpus: Gpus, idle_timeout: float | None) -> None:
-    """Runs the machine, and tells it which of its GPUs are lost."""
+async def run_jobs(setup: Setup, machine: Machine, gpus: Gpus, idle_timeout: float | None, written: set[str]) -> None:
+    """Runs the machine, and tells it which of its GPUs are lost. Keeps the logs of its running jobs in `written`."""
 
     def on_change() -> None:
         setup.say(gpus.problem or "all GPUs are usable again")
@@ -151,7 +156,11 @@ async def run_jobs(setup: Setup, machine: Machine, gpus: Gpus, idle_timeout: flo
 
     async def run_job(started: Started) -> None:
         attempt = Attempt(setup, replace(started, devices=gpus.names_for_job(started.devices)))
-        await attempt.run()
+        written.add(attempt.log_path)
+        try:
+            await attempt.run()
+        finally:
+            written.discard(attempt.log_path)
         # The job holds its devices until this function returns, so no other job gets one that has just been lost.
         if started.devices and not attempt.has_succeeded and not setup.stopping.is_set():
             await side_by_side(gpus.check(on_change), setup.stopping.wait())

@@ -1,19 +1,35 @@
 """`raftkv job cancel`, `unblock`, `retry`, `remove`, `prioritize`, `pause` and `resume`."""
 
+from dataclasses import asdict
+from typing import AsyncIterator, Sequence, cast
+
+from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.storage import bulk
+from raftkv.errors import JobNotFound, JobState
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.jobs.options import PRIORITY, filters, jobs_of, show_state
-from raftkv_cli.output import (
-    write_message,
+from raftkv_cli.jobs.options import (
+    FILTERS,
+    ID,
+    PRIORITY,
+    QUEUE,
+    WORKER,
+    filters,
+    jobs_of,
+    own_name,
+    pairs,
+    queue_of,
+    show_state,
+    submitted_by,
 )
-from raftkv_cli.spec import (
-    UsageError,
-)
+from raftkv_cli.output import readable, write_json, write_line, write_message
+from raftkv_cli.spec import Action, Argument, Failed, UsageError
 
 CHANGED = {
     "cancel": "waits or runs",
-    **dict.fromkeys(("unblock", "release"), "is on hold, or waits for a time or other jobs"),
+    "unblock": "is on hold, or waits for a time or other jobs",
     "retry": "can be retried; a recurring job is retried only by its id",
     "remove": "has ended",
 }
@@ -21,28 +37,76 @@ CHANGED = {
 
 
 def change(call: Call) -> int:
-    """cancel, unblock, retry or remove: one job, or all that the options select. Exit code 3 if there is none."""
-    action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--sweep", "--owner"} & call.options.keys()
-    if bool(chosen_by) == ("ID" in call.arguments):
+    """cancel, unblock, retry or remove: the jobs with these ids, or all that the options select."""
+    action, is_filtered = call.arguments["ACTION"], any(option.name in call.options for option in FILTERS)
+    if is_filtered == bool(call.rest):
         raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")
-    if chosen_by:
-        changed = jobs_of(call).change_all(action, **filters(call))  # type: ignore[arg-type]
-        call.show(changed, changed)
-        if not changed:
-            given = filters(call)
-            pairs = [*(given.pop("labels") or {}).items(), *given.items()]
-            chosen = ",".join(f"{name}={text}" for name, text in pairs if text is not None)
-            queue = call.text("--queue", "jobs")
-            write_message(
-                "job", f"nothing to {action}: no job of queue {queue!r} matches {chosen} and {CHANGED[action]}"
-            )
-        return exit_codes.OK if changed else exit_codes.NOT_FOUND
-    job: Job | None = getattr(jobs_of(call), action)(call.arguments["ID"])
+    if is_filtered:
+        return change_chosen(call, cast(bulk.Action, action))
+    if len(call.rest) > 1:
+        return change_each(call, action)
+    job: Job | None = getattr(jobs_of(call), action)(call.rest[0])
     if job is None:
         call.show_ok()
     else:
         show_state(call, job)
     return exit_codes.OK
+
+
+def change_each(call: Call, action: str) -> int:
+    """Goes on after a job that cannot be changed, and returns the exit code for the first such job."""
+    jobs, code, documents = jobs_of(call), exit_codes.OK, []
+    try:
+        for job_id in dict.fromkeys(call.rest):
+            try:
+                job: Job | None = getattr(jobs, action)(job_id)
+            except (JobNotFound, JobState) as error:
+                write_message("job", f"{error.code}: {error.message}")
+                code = code or exit_codes.exit_code_of(error, writes=True)
+                continue
+            documents.append({"id": job_id, "ok": True} if job is None else asdict(job))
+            if call.output != "json":
+                write_line(f"{job_id} {'removed' if job is None else job.state}")
+    finally:  # also in an outage, a script has to know which jobs were changed
+        if call.output == "json":
+            write_json(documents)
+    return code
+
+
+def change_chosen(call: Call, action: bulk.Action) -> int:
+    """Changes all jobs that the options select. Exit code 3 if there is none."""
+    jobs, given = jobs_of(call), filters(call)
+    if "--sweep" in call.options and given["owner"] is None:
+        changed = change_sweep(call, jobs, action)
+    else:
+        changed = jobs.change_all(action, **given)
+    call.show(changed, changed)
+    if not changed:
+        chosen = pairs({name: text for name, text in {**(given.pop("labels") or {}), **given}.items() if text})
+        queue = readable(queue_of(call))
+        write_message("job", f"nothing to {action}: no job of queue {queue!r} matches {chosen} and {CHANGED[action]}")
+    return exit_codes.OK if changed else exit_codes.NOT_FOUND
+
+
+def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
+    """Of a sweep whose name several people have used, changes only the caller's jobs. Raises Failed if it has none."""
+    given, me, name = filters(call), own_name(call), call.text("--sweep")
+    people = {submitted_by(job) for job in jobs.scan(labels=given["labels"])} - {""}
+    others, for_all = ", ".join(sorted(people - {me})), f"--label sweep={name} in place of --sweep takes all its jobs"
+    if len(people) < 2:
+        if others:
+            write_message("job", f"the jobs of sweep {name!r} are those of {others}")
+        return jobs.change_all(action, **given)
+    if me not in people:
+        raise Failed(f"sweep {name!r} has jobs of {others}, and none of yours: nothing was changed; {for_all}")
+    write_message("job", f"sweep {name!r} also has jobs of {others}, which stay as they are; {for_all}")
+
+    async def own_jobs() -> AsyncIterator[Job]:
+        async for job in jobs._async.scan(**given):
+            if submitted_by(job) == me:
+                yield job
+
+    return run(bulk.BulkChange(jobs._async._table, action, jobs._async._worker).apply(own_jobs))
 
 
 def prioritize(call: Call) -> None:
@@ -54,3 +118,56 @@ def pause(call: Call) -> None:
     """pause or resume: the whole queue."""
     getattr(jobs_of(call), call.arguments["ACTION"])()
     call.show_ok()
+
+
+def change_action(summary: str, description: str, *examples: tuple[str, str]) -> Action:
+    chosen = (
+        "In place of ids, options choose all jobs to which this applies; their ids are printed, and the exit code is 3 "
+        "if there is none. If several people have used the name of a --sweep, only your own jobs are changed."
+    )
+    ids = ID._replace(help="ids of the jobs", required=False, repeats=True)
+    return Action(change, summary, (ids,), (QUEUE, *FILTERS, WORKER), f"{description} {chosen}", examples)
+
+
+CANCEL = change_action(
+    "cancel jobs that wait or run",
+    "A running command is ended.",
+    ("raftkv job cancel run-8 run-9", "two jobs"),
+    ("raftkv job cancel --sweep lr", "all jobs of the sweep"),
+)
+RETRY = change_action(
+    "queue jobs again that have ended without success",
+    "They have all their attempts again.",
+    ("raftkv job retry run-8 run-9", "two jobs"),
+    ("raftkv job retry --sweep lr", "all jobs of the sweep that have failed, timed out or were cancelled"),
+)
+REMOVE = change_action(
+    "delete jobs that have ended",
+    "Their log files stay.",
+    ("raftkv job remove --state succeeded", "clears the list of the queue"),
+)
+UNBLOCK = change_action(
+    "queue jobs that are on hold, or wait for a time or for other jobs",
+    "release is its older name.",
+    ("raftkv job unblock run-9", "queues it now, whatever it waits for"),
+)
+PRIORITIZE = Action(
+    prioritize,
+    "change the priority of a job",
+    (ID, Argument("PRIORITY", "the new priority; jobs with a larger one run first")),
+    (QUEUE,),
+    examples=(("raftkv job prioritize run-8 10", "puts it before the jobs with the default priority, which is 0"),),
+)
+PAUSE = Action(
+    pause,
+    "start no more jobs of a queue",
+    options=(QUEUE, WORKER),
+    description="Running jobs go on, and new ones can be submitted.",
+    examples=(("raftkv job pause --queue train", "until `raftkv job resume`"),),
+)
+RESUME = Action(
+    pause,
+    "let the jobs of a paused queue start again",
+    options=(QUEUE,),
+    examples=(("raftkv job resume --queue train", "is no error if the queue is not paused"),),
+)

@@ -4,6 +4,7 @@ Workers in any language can use them: `claim` prints the id and the token of a j
 """
 
 import os
+import sys
 import tempfile
 from dataclasses import asdict
 
@@ -16,6 +17,7 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.holding import (
+    LEFTOVERS,
     TTL_SECONDS,
     grace_option,
     lost_in_outage,
@@ -24,35 +26,35 @@ from raftkv_cli.holding import (
     ttl_option,
 )
 from raftkv_cli.jobs.options import (
+    ID,
+    QUEUE,
+    WORKER,
     BareLease,
     bytes_of,
+    default_queue,
+    duration_option,
     jobs_of,
+    queue_of,
     resources,
     show_state,
 )
-from raftkv_cli.output import (
-    write_message,
-)
-from raftkv_cli.spec import (
-    Failed,
-    fencing_token,
-)
+from raftkv_cli.output import readable, write_message
+from raftkv_cli.spec import Action, Argument, Failed, Option, Run, fencing_token, split_list
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.supervision.held_command import Outcome, check_runnable, data_variables
-from raftkv_cli.waiting import wait_to_acquire
+from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
-TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
-GRACE = grace_option("the claim is lost").of("claim")
 RESULT_BYTES_MAX = 1024 * 1024
 
 
 def work_on_machine(call: Call) -> None:
-    if os.name != "posix":
+    if sys.platform == "win32":
         raise Failed("work needs Linux or macOS: use `raftkv job claim -- COMMAND` in a loop")
     # Imported late, so that the other actions do not pay for importing asyncio.
     from raftkv_cli.job_work import worker
 
-    worker.work(call, resources(call))
+    named = call.text("--queue") if "--queue" in call.options else default_queue(call)
+    worker.work(call, list(dict.fromkeys(split_list(named))), resources(call))
 
 
 def claim(call: Call) -> int:
@@ -73,11 +75,11 @@ def claim(call: Call) -> int:
 
 def work(call: Call) -> int:
     """`job claim -- COMMAND`: claims a job, runs COMMAND, and reports its outcome. `job work` is `work_on_machine`."""
-    name, waiting = call.key("--queue", "jobs"), f"waiting for a job of {call.text('--queue', 'jobs')}"
+    name = queue_of(call)
     with (
         StopSignals(call.verb) as signals,
         jobs_of(call) as jobs,
-        wait_to_acquire(call, name, jobs.claim, lambda: waiting) as held,
+        wait_to_acquire(call, name, jobs.claim, lambda: f"waiting for a job of {readable(name)}") as held,
     ):
         outcome, report = run_job(call, held, signals)
         if not outcome.stopped_by:
@@ -122,6 +124,7 @@ def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, 
         environment = {
             **variables,
             "RAFTKV_JOB_ID": held.id,
+            "RAFTKV_JOB_QUEUE": os.fsdecode(queue_of(call)),
             "RAFTKV_JOB_TOKEN": str(held.token),
             "RAFTKV_JOB_ATTEMPT": str(held.job.attempt),
             "RAFTKV_JOB_RANK": str(held.rank),
@@ -166,3 +169,104 @@ def fail(call: Call) -> None:
 
 def nack(call: Call) -> None:
     show_state(call, jobs_of(call).nack(*id_and_token(call), delay=call.seconds("--delay")))
+
+
+WORK = Action(
+    work_on_machine,
+    "stay on this machine, and run the jobs of queues as commands",
+    options=(
+        Option("--logs", "directory for the output of jobs", "DIR", is_required=True),
+        QUEUE._replace(help="names of the job queues (RAFTKV_QUEUE, default jobs)", metavar="NAME,..."),
+        Option(
+            "--resources",
+            "what this machine has, beside or instead of the cpu, mem_gb, gpu and gpu_model that it finds",
+            "NAME=VALUE,...",
+        ),
+        Option("--pool", "start a job only with a grant of this pool (default: none)", "NAME"),
+        Option("--name", "name of this machine (default: its host name)", "NAME"),
+        Option(
+            "--address",
+            "where the other machines of a job reach this one (default: its address towards the cluster)",
+            "HOST",
+        ),
+        Option(
+            "--state-dir",
+            "local directory in which it notes the running jobs (default ~/.local/state/raftkv/workers/NAME)",
+            "DIR",
+        ),
+        ttl_option("")._replace(
+            help="time until the jobs of a failed machine run again; they survive an outage of about half of it "
+            "(default 300)"
+        ),
+        grace_option("")._replace(help="time between SIGTERM and SIGKILL when a job is ended (default 30)"),
+        duration_option("--idle-timeout", "end when no job has run for so long (default: never)"),
+    ),
+    description="It runs as many at once as fit, each with its own GPUs and log file.",
+    examples=(("raftkv job work --queue train,eval --logs job-logs", "runs jobs until it is stopped"),),
+)
+CLAIM = Action(
+    claim,
+    "take the next job, for a worker of your own",
+    options=(
+        QUEUE,
+        Option("--resources", "what this worker has", "NAME=VALUE,..."),
+        WORKER,
+        WAIT,
+        CONFLICT,
+        ttl_option("the claim expires without a heartbeat, or after this process fails"),
+        grace_option("the claim is lost"),
+        LEFTOVERS,
+    ),
+    description=(
+        "COMMAND has RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a "
+        "file with the payload), RAFTKV_JOB_ID, RAFTKV_JOB_QUEUE, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT and "
+        "RAFTKV_JOB_RANK in its environment. If it exits with 0, the job is completed; otherwise the attempt has "
+        "failed. What it writes to the file RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. If "
+        "this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
+        "all that COMMAND started has ended, and the attempt does not count.\n\n"
+        "Without COMMAND, it prints ID TOKEN PAYLOAD. Then run heartbeat at least once per --ttl, and finally "
+        "complete or fail."
+    ),
+    examples=(("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),),
+    takes_command=True,
+)
+
+
+def report_action(
+    report: Run, summary: str, text: Argument | None, options: tuple[Option, ...], example: tuple[str, str]
+) -> Action:
+    """An action that reports on a claim. The example's command is what follows the token."""
+    arguments = (ID, Argument("TOKEN", "token of the claim"), *([text._replace(required=False)] if text else []))
+    command = f"raftkv job {report.__name__} $RAFTKV_JOB_ID $RAFTKV_JOB_TOKEN {example[0]}"
+    description = "An outdated token is refused. A report on the job in RAFTKV_JOB_ID goes to RAFTKV_JOB_QUEUE."
+    return Action(report, summary, arguments, (QUEUE, *options), description, ((command, example[1]),))
+
+
+HEARTBEAT = report_action(
+    heartbeat,
+    "renew a claim, and report progress",
+    Argument("PROGRESS", "a text that `list` and `show` print"),
+    (Option("--link", "where to see more, such as the URL of a log; `list` and `watch` show it", "URL"),),
+    ("'epoch 3'", "from the command of a job"),
+)
+COMPLETE = report_action(
+    complete,
+    "report that a claimed job has succeeded",
+    Argument("RESULT", "a text that `wait` prints"),
+    (),
+    ("'loss 0.07'", "ends the job with a result"),
+)
+FAIL = report_action(
+    fail,
+    "report that the attempt of a claimed job has failed",
+    Argument("ERROR", "the cause"),
+    (Option("--no-retry", "do not try the job again"),),
+    ("'no data' --no-retry", "the job fails, whatever attempts are left"),
+)
+NACK = report_action(
+    nack,
+    "give a claimed job back, without counting the attempt",
+    None,
+    (duration_option("--delay", "let the job wait so long, as 90, 10m, 2h or 7d (default: not at all)"),),
+    ("--delay 10m", "the job is queued again after ten minutes"),
+)

@@ -1,25 +1,55 @@
 """`raftkv job list` and `show`."""
 
+from contextlib import suppress
 from dataclasses import asdict
+from itertools import takewhile
+from time import time
+from typing import Any, Sequence
 
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
+from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
+from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.machines import silent_workers
-from raftkv_cli.jobs.options import filters, jobs_of, labels, run_again
+from raftkv_cli.jobs.options import (
+    FILTERS,
+    ID,
+    QUEUE,
+    filters,
+    jobs_of,
+    labels,
+    pairs,
+    queue_of,
+    run_again,
+    submitted_by,
+)
 from raftkv_cli.output import (
     at_once,
     clock,
+    readable,
     shortened,
     terminal_width,
     write_json,
     write_line,
+    write_message,
     write_table,
 )
+from raftkv_cli.spec import Action, Option, UsageError, integer_at_least
+
+ACTIVE_STATES: tuple[State, ...] = (RUNNING, QUEUED, SUBMITTED)
+ACTIVE_HEADINGS = ("queue", "id", "state", "owner", "time", "machine", "resources", "why", "command")
+PAYLOAD_SHOWN_MAX = 2_000
 
 
 def list_(call: Call) -> None:
+    if call.at_most_one("--active", "--summary") == "--active":
+        list_active(call)
+        return
     if call.flag("--summary"):
         call.at_most_one("--summary", "--state")
         call.at_most_one("--summary", "--limit")
@@ -34,6 +64,71 @@ def list_(call: Call) -> None:
         call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
     else:
         call.show(documents, table=(headings, map(table_row, found)))
+
+
+def list_active(call: Call) -> None:
+    """Lists the jobs that have not ended: the running ones first, and then the others in the order of their queues."""
+    chosen, limit, now = filters(call), call.number("--limit"), time()
+    states = [state for state in ACTIVE_STATES if chosen["state"] in (None, state)]
+    if not states:
+        raise UsageError(f"--active lists no job that is {chosen['state']}")
+    found: list[tuple[str, Job, str]] = []
+    for queue in active_queues(call):
+        jobs = call.client.jobs(queue)
+        listed = (
+            jobs.list(state=state, labels=chosen["labels"], owner=chosen["owner"], limit=limit) for state in states
+        )
+        active = {job.id: job for each in listed for job in each}  # a job can change its state between two reads
+        reasons = run(short_reasons(jobs._async._table, [job for job in active.values() if job.state == QUEUED]))
+        found += [(readable(queue), job, reasons.get(job.id) or situation(job)) for job in active.values()]
+    found.sort(key=lambda one: (ACTIVE_STATES.index(one[1].state), one[0], -one[1].priority, one[1].order))
+    found = found[: limit or None]
+    documents = (
+        asdict(job) | {"queue": queue, "owner": job.owner or submitted_by(job), "since": since(job), "why": why}
+        for queue, job, why in found
+    )
+    rows = (
+        (
+            *(queue, job.id, job.state, job.owner or submitted_by(job), elapsed(now - since(job))),
+            *(",".join(dict.fromkeys(map(machine_of, job.owners))), needs_of(job), why, shortened(job.payload)),
+        )
+        for queue, job, why in found
+    )
+    if call.output == "json":
+        call.show(documents)
+    else:
+        write_table(ACTIVE_HEADINGS, rows, optional=("command",))
+
+
+def active_queues(call: Call) -> Sequence[bytes]:
+    """The queue of --queue, or else all that the user may read."""
+    if "--queue" not in call.options:
+        with suppress(PermissionDenied):
+            return [prefix[:-1] for prefix in run(machines_by_queue(blocking(call.client)))]
+        write_message("job", "this login cannot search for queues, so only the default one is listed")
+    return [queue_of(call)]
+
+
+def since(job: Job) -> float:
+    """When the job came into its present state."""
+    lines = [*takewhile(lambda line: line["state"] == job.state, reversed(job.history))]
+    return float(lines[-1]["when"]) if lines else time()
+
+
+def elapsed(seconds: float) -> str:
+    """Formats a duration as squeue does: 7:15, 3:07:15 or 2-03:07:15."""
+    minutes, second = divmod(max(int(seconds), 0), 60)
+    hours, minute = divmod(minutes, 60)
+    days, hour = divmod(hours, 24)
+    return (
+        f"{days}-{hour:02}:{minute:02}" if days else f"{hour}:{minute:02}" if hour else f"{minute}"
+    ) + f":{second:02}"
+
+
+def needs_of(job: Job) -> str:
+    """The resources of a job, and on how many machines it needs them."""
+    each = pairs({name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS})
+    return each if job.workers == 1 else f"{job.workers} x {each}" if each else f"{job.workers} workers"
 
 
 def table_row(job: Job) -> tuple[str, ...]:
@@ -74,7 +169,7 @@ def show(call: Call) -> None:
             f"{', '.join(silent)}; unless it is stopping or comes back, the attempt fails after --ttl"
         )
     rows |= {"owner": job.owner, "class": job.priority_class}
-    rows |= {"directory": job.directory, "result": job.result, "error": job.error}
+    rows |= description_of(job) | {"result": job.result, "error": job.error}
     for name, text in rows.items():
         if text:
             write_line(f"{name}: {text}")
@@ -90,6 +185,20 @@ def show(call: Call) -> None:
         write_table(columns, history)
 
 
+def description_of(job: Job) -> dict[str, str]:
+    """What a job runs and needs, and where its latest attempt under `job work` has run it."""
+    latest: dict[int, dict[str, Any]] = {log["rank"]: log for log in job.logs if log["attempt"] == job.attempt}
+    logs = [latest[rank] for rank in sorted(latest)]
+    payload = job.payload[:PAYLOAD_SHOWN_MAX] + "..." * (len(job.payload) > PAYLOAD_SHOWN_MAX)
+    return {
+        "payload" if job.payload.startswith("{") else "command": payload,
+        "directory": job.directory
+        or next((f"{log['directory']} (the worker's)" for log in logs if "directory" in log), ""),
+        "resources": needs_of(job),
+        "devices": "; ".join(f"{','.join(log['devices'])} on {log['machine']}" for log in logs if "devices" in log),
+    }
+
+
 def show_logs(job: Job) -> None:
     for log in job.logs:
         rank = f", rank {log['rank']}" if job.workers > 1 else ""
@@ -97,3 +206,28 @@ def show_logs(job: Job) -> None:
         write_line(f"log of attempt {log['attempt']}{rank}: {log['machine']}:{log['path']}{problem}")
         for line in log.get("last_lines", "").splitlines():
             write_line(f"  | {line.expandtabs()}")
+
+
+LIST = Action(
+    list_,
+    "list jobs; with --active, what runs and waits in all queues",
+    options=(
+        Option("--active", "the jobs that have not ended, in all queues that you may read unless --queue names one"),
+        QUEUE,
+        *FILTERS,
+        Option("--limit", "print only the first so many jobs", "NUMBER", convert=integer_at_least(1)),
+        Option("--summary", "print only how many jobs are in each state"),
+    ),
+    description="Without --active, it lists the jobs of one queue, the oldest first.",
+    examples=(
+        ("raftkv job list --active", "what runs, since when and where, and why the others wait"),
+        ("raftkv job list --sweep lr --state failed", "the jobs of a sweep that have failed"),
+    ),
+)
+SHOW = Action(
+    show,
+    "print a job, its history, and why it waits",
+    (ID,),
+    (QUEUE,),
+    examples=(("raftkv job show run-7", "also its command, directory, resources and devices"),),
+)

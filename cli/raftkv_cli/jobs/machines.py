@@ -20,10 +20,12 @@ from raftkv.errors import PermissionDenied
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.exit_codes import Failed
-from raftkv_cli.output import readable
-from raftkv_cli.spec import UsageError
+from raftkv_cli.jobs.options import QUEUE, WORKER, queue_of
+from raftkv_cli.jobs.submit_checks import why_queue_is_doubtful
+from raftkv_cli.output import is_terminal, readable, write_message
+from raftkv_cli.spec import Action, Argument, Option, UsageError
+from raftkv_cli.waiting import WAIT
 
-DEFAULT_QUEUE: Final = b"jobs/"
 MACHINES_NAMED_MAX: Final = 5
 
 
@@ -69,7 +71,7 @@ def drain(call: Call) -> None:
     if not set(own).intersection(named or own) and not call.flag("--force"):
         raise Failed(f"{unknown(machine, named, queues)}. Nothing was drained; if the machine is down, add --force")
     # A machine that is down and unknown may come back to any queue.
-    chosen = named or own or list(queues) or [DEFAULT_QUEUE]
+    chosen = named or own or list(queues) or [prefix_of(queue_of(call))]
     # The machine's other queues: --queue leaves them out, or the user may not read them.
     others = {prefix for prefix in own if machine in queues[prefix].working}
     others = others.union(*(queues[prefix].other_queues.get(machine, ()) for prefix in own)).difference(chosen)
@@ -101,7 +103,7 @@ def reinstate(call: Call) -> None:
     with suppress(PermissionDenied):
         queues = {prefix: run(machines_of(kv, prefix)) for prefix in named} or run(machines_by_queue(kv))
     own = [prefix for prefix, machines in queues.items() if machine in machines.known]
-    for prefix in named or own or [DEFAULT_QUEUE]:
+    for prefix in named or own or [prefix_of(queue_of(call))]:
         jobs_at(call, prefix).reinstate(worker)
     if not own:
         warn("%s, so there was nothing to reinstate", unknown(machine, named, queues))
@@ -119,7 +121,7 @@ def unknown(machine: str, named: Sequence[bytes], queues: Mapping[bytes, QueueMa
 
 
 def workers(call: Call) -> None:
-    kv, queue = blocking(call.client), call.key("--queue", "jobs")
+    kv, queue = blocking(call.client), queue_of(call)
     jobs = call.client.jobs(queue)
     found, drained = jobs.workers(), {one.machine: one for one in jobs.drained()}
     # A drained machine is listed also while it is down, so that nobody forgets to reinstate it.
@@ -152,15 +154,50 @@ def workers(call: Call) -> None:
         rows.append((worker.name, state, worker.failures, ",".join(worker.jobs), has, *last))
     headings = ("worker", "state", "failures", "jobs", "resources", *["used"] * bool(records), *["note"] * has_notes)
     call.show(documents, table=(headings, rows))
+    if not found and is_terminal():
+        write_message("job", why_queue_is_doubtful(call))
 
 
 def silent_workers(call: Call, job: Job) -> list[str]:
     """For a job that runs under `job work`: its workers whose presence lease has ended, as they do not answer."""
     if job.state != RUNNING or not job.history or "amounts" not in job.history[-1]:
         return []
-    records = run(read_machines(blocking(call.client), prefix_of(call.key("--queue", "jobs"))))
+    records = run(read_machines(blocking(call.client), prefix_of(queue_of(call))))
     return sorted(set(job.owners) - {record.name for record in records.values()})
 
 
 def used_of(record: MachineRecord) -> dict[str, float]:
     return without(numbers_of(record.resources), [record.free])
+
+
+QUEUES = QUEUE._replace(help="names of the job queues (default: all queues of the machine)", metavar="NAME,...")
+WORKERS = Action(
+    workers,
+    "list the workers of a queue",
+    options=(QUEUE,),
+    description="A machine is set aside if jobs have failed there and then succeeded elsewhere.",
+    examples=(("raftkv job workers --queue train", "with their jobs, and how much of each machine is used"),),
+)
+DRAIN = Action(
+    drain,
+    "let a machine finish its jobs and start no more",
+    (Argument("MACHINE", "name of the machine"),),
+    (
+        QUEUES,
+        Option("--reason", "why; `workers` and the console show it", "TEXT"),
+        WAIT._replace(help="wait until the machine has no job, at most so long (default: no limit)", may_be_bare=True),
+        Option("--force", "also a machine that no queue knows, as one that is down"),
+        WORKER,
+    ),
+    "Exit code 4: --wait is over first. The machine stays drained then.",
+    examples=(
+        ("raftkv job drain gpu-7 --wait --reason 'new driver'", "returns when the machine has finished its jobs"),
+    ),
+)
+REINSTATE = Action(
+    reinstate,
+    "give jobs again to a machine that is drained or set aside",
+    (Argument("WORKER", "name of the machine, or of one of its workers"),),
+    (QUEUES,),
+    examples=(("raftkv job reinstate gpu-7", "in all its queues"),),
+)

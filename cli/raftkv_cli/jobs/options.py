@@ -1,26 +1,32 @@
 """What the actions of `raftkv job` share: the choice of the queue and of jobs, and the converters of values."""
 
+import getpass
+import os
 import shlex
 import threading
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Mapping
 
 from raftkv import Client
 from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.options import variable
+from raftkv.client.recipes.base.adapter import blocking
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, Job
 from raftkv_cli.call import Call
-from raftkv_cli.holding import (
-    TTL_SECONDS,
-)
-from raftkv_cli.spec import (
-    Option,
-    UsageError,
-    in_seconds,
-    integer_at_least,
-)
+from raftkv_cli.holding import TTL_SECONDS
+from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, in_seconds, integer_at_least
 
 PRIORITY = integer_at_least(-(10**9), 10**9)
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
+
+
+REPORTS = ("heartbeat", "complete", "fail", "nack")
+
+ID = Argument("ID", "id of the job")
+QUEUE = Option("--queue", "name of the job queue (RAFTKV_QUEUE, default jobs)", "NAME")
+WORKER = Option("--worker", "name of this process in the history of jobs (default host:pid)", "NAME")
+LABEL = Option("--label", "all jobs with these labels", "NAME=VALUE,...")
+SWEEP = Option("--sweep", "all jobs of this sweep, which have the label sweep=NAME", "NAME", if_repeated="refuse")
 
 
 class BareLease:
@@ -33,8 +39,24 @@ class BareLease:
         self.at_risk = threading.Event()
 
 
+def default_queue(call: Call) -> str:
+    """The queue of a call without --queue. Raises UsageError."""
+    is_own_report = call.arguments["ACTION"] in REPORTS and call.arguments["ID"] == os.environ.get("RAFTKV_JOB_ID")
+    if is_own_report and os.environ.get("RAFTKV_JOB_QUEUE"):
+        return os.environ["RAFTKV_JOB_QUEUE"]
+    try:
+        return variable(os.environ, "RAFTKV_QUEUE") or "jobs"
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+
+def queue_of(call: Call) -> bytes:
+    """The name of the call's queue. Raises UsageError."""
+    return call.key("--queue", "" if "--queue" in call.options else default_queue(call))
+
+
 def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
-    name, ttl = call.key("--queue", "jobs"), call.seconds("--ttl", TTL_SECONDS)
+    name, ttl = queue_of(call), call.seconds("--ttl", TTL_SECONDS)
     has = resources(call) if call.arguments["ACTION"] == "claim" else None
     return call.client.jobs(name, ttl=ttl, lease=lease, worker=call.text("--worker"), resources=has)
 
@@ -119,3 +141,35 @@ def run_again(call: Call, *which: str) -> str:
 
 def show_state(call: Call, job: Job) -> None:
     call.show(asdict(job), job.state)
+
+
+def check_succeeded(job: Job) -> None:
+    """Raises Failed with the outcome of a job that has ended without success."""
+    if job.state != "succeeded":
+        raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
+
+
+def pairs(values: Mapping[str, Any]) -> str:
+    """Formats resources or labels as the options take them."""
+    return ",".join(f"{name}={f'{value:g}' if isinstance(value, float) else value}" for name, value in values.items())
+
+
+def own_name(call: Call) -> str:
+    """Who runs this command, as `submitted_by` names people: the user of the cluster, or else the local account."""
+    try:
+        return blocking(call.client)._user_name or getpass.getuser()
+    except (KeyError, OSError, ImportError):  # the uid has no name, as is common in containers
+        return ""
+
+
+def submitted_by(job: Job) -> str:
+    """The user who has submitted a job. Without users, the local account if it came from the command line."""
+    return job.submitter or (str(job.history[0].get("account", "")) if job.history else "")
+
+
+FILTERS = (
+    Option("--state", f"all jobs in this state: {', '.join(STATES)}", "STATE", convert=OneOf(*STATES)),
+    LABEL,
+    SWEEP,
+    Option("--owner", "all jobs of this owner, which is a tenant or a user", "NAME", convert=short_name),
+)

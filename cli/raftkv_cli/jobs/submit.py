@@ -2,37 +2,46 @@
 
 import os
 import shlex
+import sys
+from contextlib import suppress
 from dataclasses import asdict
 from time import time
-from typing import Any
+from typing import Any, Sequence
 
 from raftkv import NewJob
+from raftkv.client.blocking.jobs import Jobs
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.input import read_text
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.options import (
+    PRIORITY,
+    QUEUE,
+    WORKER,
+    duration_option,
     jobs_of,
     labels,
     labels_in,
+    own_name,
     resources,
     run_again,
+    short_name,
+    submitted_by,
     text_of,
 )
-from raftkv_cli.output import (
-    shortened,
-    write_json,
-    write_line,
-    write_message,
-)
+from raftkv_cli.jobs.submit_checks import warn_if_unrunnable
+from raftkv_cli.local_time import local_time
+from raftkv_cli.output import shortened, write_json, write_line, write_message
 from raftkv_cli.parse import without_conflict
-from raftkv_cli.spec import (
-    Failed,
-    UsageError,
-)
+from raftkv_cli.spec import Action, Argument, Failed, OneOf, Option, UsageError, converted, integer_at_least
 
 DURATIONS = ("--run-limit", "--progress-limit", "--every", "--keep", "--keep-failed")
 PATH_BYTES_MAX = 4096
+HERE_VARIABLES = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX")
+"""All that --here copies. Other variables can hold secrets, and everybody who may read the queue would see them."""
 
 
 def variable(text: str) -> tuple[str, str]:
@@ -49,6 +58,21 @@ def directory(text: str) -> str:
     return text if text.startswith("~") else os.path.abspath(text)
 
 
+def place_of(call: Call) -> tuple[str, dict[str, str]]:
+    """The directory and the variables of the command. Raises UsageError and Failed."""
+    variables = without_conflict("--env", call.options.get("--env", ()))
+    if call.at_most_one("--here", "--directory") != "--here":
+        return call.text("--directory"), variables
+    if sys.platform == "win32":
+        raise Failed("--here needs Linux or macOS, as the workers do: use --directory and --env")
+    # The shell's name of the directory keeps its links, whose targets often differ between machines.
+    here = os.environ.get("PWD", "")
+    if not (os.path.isabs(here) and os.path.isdir(here) and os.path.samefile(here, ".")):
+        here = os.getcwd()
+    copied = {name: os.environ[name] for name in HERE_VARIABLES if name in os.environ}
+    return converted("--here in", here, directory), copied | variables
+
+
 def payloads_of(call: Call) -> list[str]:
     """The payloads to submit: PAYLOAD, the words after -- quoted as one shell line, or the lines of the input.
 
@@ -60,6 +84,7 @@ def payloads_of(call: Call) -> list[str]:
             raise UsageError("--sweep reads the payloads from a file or from standard input, and takes no COMMAND")
         if not (commands := sweep.commands_in(read_text(words[0] if words else "-"))):
             raise Failed("the sweep has no job: all lines are empty or begin with #")
+        sweep.refuse_table(words[0] if words else "-", commands)
         return commands
     if call.flag("--lines"):
         if words not in ([], ["-"]):
@@ -78,6 +103,7 @@ def submit(call: Call) -> None:
     call.at_most_one("--sweep", "--id")
     call.at_most_one("--sweep", "--lines")
     payloads, job_id, name = payloads_of(call), call.text("--id"), call.text("--sweep")
+    place, variables = place_of(call)
     options: dict[str, Any] = {
         "priority": call.number("--priority"),
         "attempts": call.number("--attempts", 3),
@@ -86,8 +112,8 @@ def submit(call: Call) -> None:
         "resources": resources(call),
         "tenant": call.text("--tenant"),
         "priority_class": call.text("--class"),
-        "directory": call.text("--directory"),
-        "env": without_conflict("--env", call.options.get("--env", ())),
+        "directory": place,
+        "env": variables,
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
         **{name: call.text(f"--{name}") for name in ("cron", "zone", "missed")},
@@ -103,8 +129,10 @@ def submit(call: Call) -> None:
     numbered = [f"{job_id}.{n}" if job_id and call.flag("--lines") else job_id for n in range(1, len(payloads) + 1)]
     ids = sweep.job_ids(name, payloads) if name else numbered
     new = [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
+    jobs = jobs_of(call)
+    jobs._set_account(own_name(call))
     try:
-        found = jobs_of(call).submit_all(new)
+        found = jobs.submit_all(new)
     except RaftKVError as error:
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
@@ -128,3 +156,145 @@ def submit(call: Call) -> None:
             write_line(job.id)
     if call.output == "json":
         write_json([asdict(job) for job in found] if call.flag("--lines") or name else asdict(found[0]))
+    if name:
+        warn_of_shared_sweep(call, jobs, found)
+    if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
+        warn_if_unrunnable(call, waiting)
+
+
+def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:
+    """Says so if the sweep has lines that this call has not, or jobs of somebody else."""
+    name, table, ids = call.text("--sweep"), jobs._async._table, {job.id for job in submitted}
+    people, further = set(), 0
+
+    async def read() -> None:
+        nonlocal further
+        # Labels have no index, but the ids of a sweep begin with its name.
+        async for documents in pages(blocking(call.client), table.job_key(f"{name}.")):
+            for job in filter(None, map(table.job_of, documents)):
+                if job.labels.get("sweep") == name:
+                    people.add(submitted_by(job))
+                    further += job.id not in ids
+
+    with suppress(RaftKVError):  # the jobs were submitted all the same
+        run(read())
+    if others := sorted(people - {"", own_name(call)}):
+        problem = f"also has jobs of {', '.join(others)}"
+    elif further:
+        problem = f"also has {further} other {'line' if further == 1 else 'lines'} from an earlier submit"
+    else:
+        return
+    write_message(
+        "job",
+        f"warning: sweep {name!r} {problem}. All its jobs count for wait, --max-failures and --needs-label: to keep "
+        "them apart, use another name",
+    )
+
+
+COUNT = integer_at_least(1, 10**6)
+OPTIONS = (
+    QUEUE,
+    Option("--here", "run the command in this directory, with this PATH and virtual environment"),
+    Option(
+        "--resources",
+        "what the job needs on each machine, as gpu=1,gpu_model=a100,mem_gb=40: a number is an amount, and a text "
+        "has to match",
+        "NAME=VALUE,...",
+    ),
+    Option("--id", "id of the job; submitting the same id again does not create a second job", "ID"),
+    Option("--directory", "where the command runs (default: where its worker runs)", "DIR", convert=directory),
+    Option(
+        "--env",
+        "a variable for the command, which all who can read the job see; can be repeated",
+        "NAME=VALUE",
+        convert=variable,
+        repeats=True,
+    ),
+    Option(
+        "--workers",
+        "number of workers that run the job together (default 1)",
+        "NUMBER",
+        convert=integer_at_least(1, 10**4),
+    ),
+    Option("--priority", "jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
+    Option("--label", "labels of the job", "NAME=VALUE,..."),
+    Option(
+        "--tenant",
+        "the owner of the job; with users, the user (default) or one of its roles",
+        "NAME",
+        convert=short_name,
+    ),
+    Option("--class", "the job's priority class in the pool of its worker", "NAME", convert=short_name),
+    # Failures and limits.
+    Option("--attempts", "maximum number of attempts (default 3)", "NUMBER", convert=COUNT),
+    duration_option(
+        "--retry-delay", "time between a failed attempt and the next one, doubled each time (default: none)"
+    ),
+    duration_option("--run-limit", "maximum time of one attempt, as 90, 10m, 2h or 7d (default: no limit)"),
+    Option("--retry-timed-out", "after an attempt that took longer than --run-limit, make another one"),
+    duration_option(
+        "--progress-limit", "an attempt has failed if its worker reports no progress for so long (default: no limit)"
+    ),
+    duration_option("--keep", "remove the job so long after it has succeeded or was cancelled (default: never)"),
+    duration_option("--keep-failed", "remove the job so long after it has failed or timed out (default: never)"),
+    # Many jobs.
+    Option(
+        "--sweep",
+        "a job with the label sweep=NAME for each line of the file PAYLOAD or of standard input, unless it exists",
+        "NAME",
+        if_repeated="refuse",
+    ),
+    Option("--lines", "a job for each line of standard input; --id ID names them ID.1, ID.2 ..."),
+    Option(
+        "--max-failures",
+        "when so many jobs with the same labels have failed, cancel those that wait (default: no limit)",
+        "NUMBER",
+        convert=integer_at_least(1),
+    ),
+    # When the job is queued.
+    Option("--hold", "keep the job on hold until `raftkv job unblock`"),
+    duration_option("--delay", "queue the job after this time (default: at once)"),
+    Option(
+        "--at",
+        "queue the job at this local time, as 23:30 (the next one) or 2030-12-31T23:30",
+        "TIME",
+        convert=local_time,
+    ),
+    Option("--needs", "queue the job when these jobs have succeeded", "ID,..."),
+    Option("--follows", "queue the job when these jobs have ended, also without success", "ID,..."),
+    Option("--needs-label", "queue the job when all jobs that have these labels now have succeeded", "NAME=VALUE,..."),
+    Option("--follows-label", "as --needs-label, but they may also end without success", "NAME=VALUE,..."),
+    duration_option(
+        "--every", "make a new job with this payload each time so much time has passed, and the last one has ended"
+    ),
+    Option("--cron", "make a new job with this payload at these times, as '0 6 * * mon-fri'", "TIMES"),
+    Option("--zone", "time zone of --cron, as Europe/Berlin (default UTC)", "ZONE"),
+    Option(
+        "--missed",
+        "after times of --cron were missed, make one run (once, the default) or none (skip)",
+        "WHAT",
+        convert=OneOf("once", "skip"),
+    ),
+    WORKER,
+    duration_option("--after", "the older name of --delay"),
+    duration_option("--pause", "the older name of --retry-delay"),
+)
+SUBMIT = Action(
+    submit,
+    "create a job, and print its id",
+    (
+        Argument(
+            "PAYLOAD", "a line for the shell, or any text for other workers; - reads standard input", required=False
+        ),
+    ),
+    OPTIONS,
+    "In place of PAYLOAD, the words of COMMAND are quoted for the shell. A warning on standard error says if no known "
+    "worker could run the job.",
+    examples=(
+        ("raftkv job submit --here --id run-7 -- python train.py", "runs as if you had typed it here"),
+        ("raftkv job submit --here --resources gpu=1,gpu_model=a100 -- python train.py", "on one A100"),
+        ("raftkv job submit --here --sweep lr commands.txt --max-failures 10", "a job for each line"),
+        ("raftkv job submit --here --needs run-7 -- ./merge.sh", "runs when run-7 has succeeded"),
+    ),
+    takes_command=True,
+)

@@ -1,6 +1,9 @@
 """Sweeps on the command line: a job for each line of a file, the summary of these jobs, and their progress."""
 
 import os
+import re
+import shlex
+import shutil
 import sys
 import threading
 from collections import Counter
@@ -14,6 +17,8 @@ from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.spec import Failed
 
 BAR_WIDTH = 24
+COLUMNS_MAX = 8
+"""The advice for a table shows this many of its columns."""
 LINES = 10
 """Without a terminal, a line is printed each time another 1/LINES of the jobs has ended."""
 IDLE_S = 5.0
@@ -33,6 +38,31 @@ def commands_in(text: str) -> list[str]:
             raise Failed(f"line {number} ends with a backslash, but each line is a job: write the command in one line")
         commands.append(line)
     return commands
+
+
+def refuse_table(path: str, lines: Sequence[str]) -> None:
+    """Raises Failed if the lines of a .csv or .tsv file begin with a header, which would become a job."""
+    if not path.lower().endswith((".csv", ".tsv")):
+        return
+    separator = max(",;\t", key=lines[0].count)
+    names = [cell.strip(' "') for cell in lines[0].split(separator)]
+    word = lines[0].split(" ")[0]
+    # Commands that were saved as such a file have paths or options, or begin with the same program.
+    is_command = (
+        not all(re.fullmatch(r"([^\W\d][\w ()\[\]/%.-]*)?", name) and " -" not in name for name in names)
+        or any(line.split(" ")[0] == word for line in lines[1:])
+        or (len(names) == 1 and (" " in names[0] or "/" in word or shutil.which(word)))
+    )
+    if is_command:
+        return
+    columns = [(re.sub(r"\W+", "-", name), number) for number, name in enumerate(names, 1) if name]
+    options = " ".join(f'"{" " * bool(place)}--{name} " ${n}' for place, (name, n) in enumerate(columns[:COLUMNS_MAX]))
+    field = "\\t" if separator == "\t" else separator
+    raise Failed(
+        f"{path} is a table with a header, but each line of a sweep is a command. Make commands of it, as with: "
+        f"awk -F'{field}' 'NR > 1 {{print \"python train.py \" {options}}}' {shlex.quote(path)} "
+        "| raftkv job submit --sweep NAME"
+    )
 
 
 def job_ids(sweep: str, payloads: Sequence[str]) -> list[str]:

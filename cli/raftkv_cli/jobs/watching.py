@@ -1,24 +1,33 @@
 """`raftkv job watch` and `wait`."""
 
 import sys
+import threading
 from dataclasses import asdict
+from typing import Callable, TypeVar
 
-from raftkv.errors import JobState
+from raftkv.errors import JobState, NotAcquired
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.jobs import sweep
 from raftkv_cli.jobs.listing import situation
 from raftkv_cli.jobs.options import (
+    ID,
+    LABEL,
+    QUEUE,
+    SWEEP,
     bytes_of,
+    check_succeeded,
     jobs_of,
     labels,
+    pairs,
     run_again,
 )
+from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.signals import while_output_is_read
-from raftkv_cli.spec import (
-    Failed,
-    UsageError,
-)
+from raftkv_cli.spec import Action, Failed, UsageError
+from raftkv_cli.waiting import CONFLICT, WAIT
+
+T = TypeVar("T")
 
 
 def watch(call: Call) -> None:
@@ -34,23 +43,61 @@ def wait(call: Call) -> None:
     call.opened.enter_context(warnings_on_stderr(call.verb))
     if bool(chosen := labels(call)) == ("ID" in call.arguments):
         raise UsageError("wait needs either ID, or --sweep or --label for all such jobs")
+    if "--timeout" in call.options and WAIT.name not in call.options and is_terminal():
+        write_message("job", "--timeout limits one request, and --wait the waiting")
     if chosen:
         wait_all(call, chosen)
         return
+    jobs, job_id = jobs_of(call), call.arguments["ID"]
+
+    def unfinished() -> str:
+        job = jobs.show(job_id)
+        return "" if job.has_ended else f"job {job_id} is still {job.state}"
+
     try:
-        job = jobs_of(call).wait(call.arguments["ID"])
+        job = in_time(call, lambda: jobs.wait(job_id), unfinished)
     except JobState as error:
         raise Failed(f"{error.message}: {run_again(call, error.details['needed'])}") from None
     call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
-    if job.state != "succeeded":
-        raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
+    check_succeeded(job)
+
+
+def in_time(call: Call, waiting: Callable[[], T], unfinished: Callable[[], str]) -> T:
+    """Returns the result of `waiting`, or raises NotAcquired when --wait is over.
+
+    `unfinished` is called at that time. It says what has not ended, or returns "" if `waiting` is about to return.
+    """
+    if WAIT.name not in call.options:
+        return waiting()
+    from concurrent.futures import Future  # imported late, because it imports logging
+
+    # A watch of the blocking client has no timeout, so another thread waits. It ends with the client.
+    result: Future[T] = Future()
+
+    def wait_there() -> None:
+        try:
+            result.set_result(waiting())
+        except Exception as error:
+            result.set_exception(error)
+
+    thread = threading.Thread(target=wait_there, daemon=True)
+    thread.start()
+    thread.join(call.seconds(WAIT.name))
+    if not result.done() and (text := unfinished()) and not result.done():
+        raise NotAcquired(f"{text} after {call.seconds(WAIT.name):g} s")
+    return result.result()
 
 
 def wait_all(call: Call, chosen: dict[str, str]) -> None:
     """Raises Failed unless all jobs with these labels have succeeded, and JobNotFound if there is none."""
     jobs = jobs_of(call)
+
+    def unfinished() -> str:
+        now = jobs.summary(labels=chosen)
+        return "" if now.ended + now.blocked == now.total else sweep.summary_line(now)
+
     with sweep.ProgressReport(lambda: sweep.why_none_runs(jobs, chosen)) as report:
-        summary = jobs.wait_all(labels=chosen, on_progress=report.show)
+        summary = in_time(call, lambda: jobs.wait_all(labels=chosen, on_progress=report.show), unfinished)
     call.show(sweep.summary_document(summary), sweep.summary_line(summary))
     if summary.has_succeeded:
         return
@@ -60,5 +107,27 @@ def wait_all(call: Call, chosen: dict[str, str]) -> None:
     if summary.unknown:
         why.append(f"{summary.unknown} were removed during an outage, so their end is not known")
     if summary.failed or summary.timed_out or summary.cancelled:
-        why.append(run_again(call, "--label", ",".join(f"{name}={text}" for name, text in chosen.items())))
+        is_sweep = LABEL.name not in call.options
+        why.append(run_again(call, *(("--sweep", chosen["sweep"]) if is_sweep else ("--label", pairs(chosen)))))
     raise Failed("; ".join(why))
+
+
+WAIT_FOR_JOBS = Action(
+    wait,
+    "wait for the end of a job, and print its result",
+    (ID._replace(required=False),),
+    (QUEUE, SWEEP, LABEL, WAIT, CONFLICT),
+    "With --sweep or --label, it waits for all such jobs, and shows the progress. Exit code 1: a job has not "
+    "succeeded. Exit code 4: a job has not ended within --wait.",
+    examples=(
+        ("raftkv job wait run-7 --wait 2h && ./start.sh", "only if the job succeeds within two hours"),
+        ("raftkv job wait --sweep lr", "exit code 0 if all have succeeded"),
+    ),
+)
+WATCH = Action(
+    watch,
+    "print each change of a job, or of all jobs",
+    (ID._replace(help="id of the job (default: all jobs of the queue)", required=False),),
+    (QUEUE,),
+    examples=(("raftkv job watch run-7", "goes on until the job has ended"),),
+)

@@ -4,7 +4,8 @@ The scan skips the large tables of queues and of Celery, so it does not take lon
 """
 
 import re
-from typing import AsyncIterator, Callable, Final, Sequence
+from contextlib import aclosing
+from typing import Any, AsyncIterator, Callable, Final, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import after, read
@@ -27,16 +28,21 @@ _CELERY_TABLE: Final = re.compile(
 )
 
 
-async def find_prefixes(kv: ClientOperations, table: bytes) -> list[bytes]:
+async def find_prefixes(kv: ClientOperations, table: bytes, *, pages_max: int = 0) -> list[bytes]:
     """Return, sorted, each prefix `NAME/` that has this table, among the keys that the user may read.
 
     A `table` that ends in a slash matches all keys below `NAME/TABLE`. Any other matches only that key. Raises
-    PermissionDenied if the user may not read all keys and the client does not know the user's name.
+    PermissionDenied if the user may not read all keys and the client does not know the user's name. With
+    `pages_max`, the search ends after that many pages of keys.
     """
     wanted = re.compile(rb"(.+/)" + re.escape(table) + (b"" if table.endswith(b"/") else rb"\Z"), re.DOTALL)
     found: set[bytes] = set()
-    async for keys in key_pages(kv):
-        found.update(match[1] for entry in keys if table in entry.key and (match := wanted.match(entry.key)))
+    searched: Any = key_pages(kv)
+    async with aclosing(searched):
+        async for keys in searched:
+            found.update(match[1] for entry in keys if table in entry.key and (match := wanted.match(entry.key)))
+            if not (pages_max := pages_max - 1):
+                break
     return sorted(found)
 
 

@@ -5,6 +5,7 @@ A queue of `kv.queue` has items in place of jobs (queue_items.py). Both are list
 
 import asyncio
 import time
+from codecs import getincrementaldecoder
 from functools import partial
 from math import inf
 from typing import Final, Sequence
@@ -12,6 +13,8 @@ from typing import Final, Sequence
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.jobs.fleet.log_files import PIECE_BYTES, Wanted
+from raftkv.client.recipes.jobs.fleet.log_transfer import LogUnavailable, fetch_piece, is_written
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.model.job import (
     FAILED,
@@ -20,7 +23,7 @@ from raftkv.client.recipes.jobs.model.job import (
     RUNNING,
     STATES,
     SUBMITTED,
-    TIMED_OUT,
+    SUCCEEDED,
     Job,
     unpack_job,
 )
@@ -51,6 +54,7 @@ DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
 BY_ORDER: Final = b"order "  # begins a cursor that has the order number of a job, and not a revision
 PAYLOAD_LISTED: Final = 120
+FOLLOWED_BYTES: Final = 64 * 1024  # the most new output of a log in one answer; the page asks every two seconds
 ACTIONS: Final = ("cancel", "retry", "release")
 RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
 
@@ -92,9 +96,11 @@ async def _count_jobs(call: RouteCall, prefix: bytes) -> dict[str, int]:
     return {QUEUED: queued, RUNNING: running, "other": max(0, jobs - queued - running)}
 
 
-async def _count_failures(call: RouteCall, prefix: bytes) -> dict[str, int]:
+async def _count_other_states(call: RouteCall, prefix: bytes) -> dict[str, int]:
     listing, snapshot = await _snapshot(call, prefix)
-    return {state: await listing.count(snapshot, state) for state in (FAILED, TIMED_OUT)}
+    counts: dict[str, int] = {state: await listing.count(snapshot, state) for state in INDEXED_STATES}
+    # Only the jobs that have succeeded have no index.
+    return counts | {SUCCEEDED: max(0, (await _count_jobs(call, prefix))["other"] - sum(counts.values()))}
 
 
 async def _snapshot(call: RouteCall, prefix: bytes) -> tuple[Listing, Snapshot]:
@@ -126,9 +132,9 @@ async def show_queue(call: RouteCall, queue_id: str) -> Json:
         raise KeyNotFound(f"there is no queue {readable(name)!r}")
     if found["kind"] == "jobs":
         if found["counts"] is not None:
-            counting = partial(_count_failures, call, name + b"/")
+            counting = partial(_count_other_states, call, name + b"/")
             found["counts"] |= (
-                await call.console.within(COUNT_TIMEOUT_S, ("failures", call.caller, name), counting) or {}
+                await call.console.within(COUNT_TIMEOUT_S, ("other states", call.caller, name), counting) or {}
             )
         jobs = AsyncJobs(call.kv, name)
         aside = {worker.machine for worker in await jobs.workers() if worker.is_set_aside}
@@ -370,6 +376,27 @@ async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
     """Why a job does not run, as a sentence; None if it runs or has succeeded."""
     why = await reason(call.kv, prefix, job)
     return f"{why} {RUN_AGAIN}" if why and "retry" in _actions(job) else why or None
+
+
+async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
+    """The end of one of a job's `logs`, from its worker. This is a POST, because the request for it is a write."""
+    prefix = _queue_of(queue_id)[1] + b"/"
+    table = JobTable(call.kv, prefix)
+    job, offset = await table.get(from_id(job_id).decode(errors="replace")), call.body.get("offset", 0)
+    log = next((log for log in job.logs if log["path"] == call.body.get("path")), None)
+    if log is None or type(offset) is not int or offset < 0:
+        raise InvalidRequest("path must be that of one of the job's logs, and offset a number of bytes")
+    is_growing = await is_written(table, job.id, log)  # first, so that the read after the end gets all output
+    try:
+        wanted = Wanted(offset, span_bytes=FOLLOWED_BYTES if offset else PIECE_BYTES)
+        piece = await fetch_piece(call.kv, prefix, log, wanted)
+    except LogUnavailable as error:
+        return {"text": "", "next": offset, "skipped_bytes": 0, "is_growing": is_growing, "problem": str(error)}
+    # A character that is cut at the end is left for the next piece.
+    decoder = getincrementaldecoder("utf-8")("backslashreplace")
+    text = decoder.decode(piece.data, final=not is_growing)
+    end = piece.end - len(decoder.getstate()[0])
+    return {"text": text, "next": end, "skipped_bytes": piece.skipped_bytes, "is_growing": is_growing, "problem": None}
 
 
 async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:

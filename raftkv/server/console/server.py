@@ -14,13 +14,7 @@ from raftkv.server.api.reports import MemberReports
 from raftkv.server.console import celery, cluster, events, job_usage, jobs, keys, locks, pools, runs, workers
 from raftkv.server.console.call import Json, RouteCall
 from raftkv.server.console.files import file_response
-from raftkv.server.console.responses import (
-    HEADERS,
-    error_response,
-    json_response,
-    method_response,
-    not_found_response,
-)
+from raftkv.server.console.responses import HEADERS, error_response, json_response, method_response, not_found_response
 from raftkv.server.console.session import BrowserSession
 from raftkv.server.console.state import ConsoleState
 from raftkv.server.member_client import MemberClient
@@ -51,6 +45,7 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "queues/*": {"GET": jobs.show_queue},
     "queues/*/jobs": {"GET": jobs.list_},
     "queues/*/jobs/*": {"GET": jobs.show, "POST": jobs.change},
+    "queues/*/jobs/*/log": {"POST": jobs.read_log},
     "job-usage": {"GET": job_usage.show},
     "workers": {"GET": workers.list_},
     "workers/*": {"GET": workers.show, "POST": workers.change},

@@ -29,7 +29,7 @@ RunCli = Callable[..., Result]
 
 @pytest.fixture(autouse=True)
 def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("USER", "PASSWORD", "CACERT", "CERT", "KEY", "INSECURE_SKIP_TLS_VERIFY"):
+    for name in ("USER", "PASSWORD", "CACERT", "CERT", "KEY", "INSECURE_SKIP_TLS_VERIFY", "QUEUE", "JOB_ID"):
         monkeypatch.delenv(f"RAFTKV_{name}", raising=False)
 
 

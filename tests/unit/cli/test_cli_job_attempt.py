@@ -25,7 +25,7 @@ async def test_a_full_cluster_takes_the_end_of_a_job_and_the_last_lines_of_a_fai
         jobs = cluster.connect().jobs("jobs", ttl=300)
         await jobs.submit("x", job_id="a", attempts=1)
         setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
-        started = SimpleNamespace(queue="jobs", claim=await jobs.claim(0), validities=lambda: [(300, 300)])
+        started = SimpleNamespace(queue="jobs", devices=[], claim=await jobs.claim(0), validities=lambda: [(300, 300)])
         attempt = Attempt(setup, started)
         attempt._supervised = run_command
         cluster.answer([ALARM, 0, 1, NOSPACE, True])
@@ -50,7 +50,9 @@ async def test_a_job_that_is_claimed_at_the_end_of_an_outage_waits_for_its_lease
         jobs = cluster.connect().jobs("jobs", ttl=300)
         await jobs.submit("x", job_id="a")
         setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
-        started = SimpleNamespace(queue="jobs", claim=await jobs.claim(0), validities=lambda: [(valid_for[0], 300)])
+        started = SimpleNamespace(
+            queue="jobs", devices=[], claim=await jobs.claim(0), validities=lambda: [(valid_for[0], 300)]
+        )
         attempt = Attempt(setup, started)
         attempt._supervised = run_command
         running = asyncio.create_task(attempt.run())
@@ -74,7 +76,7 @@ async def test_an_order_that_meets_the_exit_of_the_supervisor_logs_no_error(tmp_
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
     claim = SimpleNamespace(id="a", token=1, rank=0, job=SimpleNamespace(attempt=1, workers=1))
-    started = SimpleNamespace(queue="jobs", claim=claim, leases=[], interrupted=asyncio.Event().wait)
+    started = SimpleNamespace(queue="jobs", devices=[], claim=claim, leases=[], interrupted=asyncio.Event().wait)
     attempt = Attempt(Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print), started)
     attempt._order, attempt._send_renewals = lambda *_: [], send_too_late
     assert await attempt._supervised([]) == Ending(7)

@@ -71,19 +71,19 @@ def test_a_lease_that_does_not_exist(cli, cluster, action):
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (("grant",), "grant needs a TTL in seconds"),
+        (("grant",), "grant needs TTL: seconds"),
         (("grant", "soon"), "TTL 'soon' is not a number of seconds above 0"),
         (("grant", "-1"), "-1"),
         (("grant", "nan"), "TTL 'nan' is not a number"),
         (("grant", "inf"), "TTL 'inf' is not a number"),
-        (("revoke",), "revoke needs the ID of a lease"),
+        (("revoke",), "revoke needs ID: id of the lease"),
         (("ttl", "xyz"), "ID 'xyz' is not a lease id in hexadecimal"),
         (("ttl", "1" * 17), "at most 16 hexadecimal digits"),
         (("ttl", "0"), "at most 16 hexadecimal digits"),
-        (("list", "7b"), "list takes no more arguments"),
+        (("list", "7b"), "list takes no arguments"),
         (("keepalive", "7b"), "did you mean"),
-        (("ttl", "7b", "--once"), "--once belongs to keep-alive"),
-        (("grant", "60", "--keys"), "--keys belongs to ttl"),
+        (("ttl", "7b", "--once"), "--once is not an option of ttl, but of keep-alive"),
+        (("grant", "60", "--keys"), "--keys is not an option of grant, but of ttl"),
         ((), "ACTION"),
     ],
 )
@@ -138,3 +138,10 @@ def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(cli, cluster, mon
 def test_keep_alive_fails_when_the_lease_may_have_expired(cli, cluster, monkeypatch):
     cluster.error = NoQuorum()
     assert cli("lease", "keep-alive", ID).code == NOT_DONE
+
+
+@pytest.mark.parametrize("lease", [0x4EB2279CB036AE4C, 0x10, 0x1234567890123456, 1234567890123456])
+def test_txn_reads_a_lease_id_as_it_is_printed_and_as_a_decimal_number(cli, cluster, lease):
+    cluster.kv.put("k", "v", lease=cluster.kv.lease_grant(60, lease_id=lease).id)
+    for text, code in ((cli("lease", "list").stdout.decode().strip(), 0), (lease, 0), (f"{lease + 1:016x}", 1)):
+        assert cli("txn", stdin=f'lease("k") = "{text}"\n\nget k\n'.encode()).code == code

@@ -49,7 +49,7 @@ BAD_USAGE = [
     (["jobs", "list"], "there is no verb jobs: use raftkv job"),
     (["job", "submit"], "submit needs either PAYLOAD or -- COMMAND"),
     (["job", "submit", "x", "--", "y"], "submit needs either PAYLOAD or -- COMMAND"),
-    (["job", "cancel", "--", "x", "y"], "cancel takes ID, but 2 arguments were given"),
+    (["job", "show", "--", "x", "y"], "show takes ID, but 2 arguments were given"),
     (["elcet", "x"], "unknown verb 'elcet' ("),
     (["gte", "x"], "unknown verb 'gte'; did you mean get?"),
     (["ls"], "there is no verb ls: use raftkv get PREFIX --prefix --keys-only"),

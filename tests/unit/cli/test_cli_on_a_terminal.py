@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_cli.help import action_help, verb_help
+from raftkv_cli.help import verb_help
 from raftkv_cli.output import write_table
 from raftkv_cli.verbs import VERBS, load_verb
 
@@ -52,7 +52,7 @@ def test_each_page_of_help_fits_80_columns(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     for verb in (load_verb(name) for name in VERBS):
         if not verb.parses_itself:
-            pages = [verb_help(verb), *(action_help(verb, action) for action in verb.actions)]
+            pages = [verb_help(verb), *(verb_help(verb.action(action)) for action in verb.actions)]
             assert [line for page in pages for line in page.splitlines() if len(line) > 80] == []
 
 

@@ -6,16 +6,17 @@ from raftkv_cli.parse import parse_args, verb_options
 from raftkv_cli.verbs import VERBS, load_verb
 
 LISTS = [
-    (verb, option)
-    for verb in VERBS
-    for option in load_verb(verb).options
+    (command, option)
+    for verb in map(load_verb, VERBS)
+    for command in (verb, *verb.actions.values())
+    for option in command.options
     if "," in option.metavar or ";" in option.metavar
 ]
 
 
-def value(verb, name, *texts, action=""):
+def value(command, name, *texts):
     words = [word for text in texts for word in (name, text)]
-    return parse_args([*words, action], verb_options(load_verb(verb))).options[name]
+    return parse_args(words, verb_options(command)).options[name]
 
 
 def test_every_list_and_map_of_every_verb_is_merged():
@@ -34,7 +35,7 @@ def test_every_list_and_map_of_every_verb_is_merged():
     ],
 )
 def test_of_a_single_value_and_of_the_endpoints_the_last_one_counts(action, name, expected):
-    assert value("job", name, "a", "b", action=action) == expected
+    assert value(load_verb("job").action(action), name, "a", "b") == expected
 
 
 @pytest.mark.parametrize(

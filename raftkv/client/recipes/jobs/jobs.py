@@ -10,15 +10,7 @@ from contextlib import aclosing
 from datetime import date
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import (
-    Any,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from typing import Any, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.block import begins_block
@@ -64,11 +56,7 @@ from raftkv.client.recipes.jobs.worker.work_loop import HandlerResult, work_asyn
 from raftkv.client.sansio.requests import Bytes
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.common.units import Revision
-from raftkv.errors import (
-    InvalidRequest,
-    JobState,
-    NotAcquired,
-)
+from raftkv.errors import InvalidRequest, JobState, NotAcquired
 
 
 class AsyncJobs(AsyncWorkQueue):
@@ -509,6 +497,13 @@ class AsyncJobs(AsyncWorkQueue):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         return await self._workers.list()
+
+    async def _set_account(self, account: str) -> None:
+        """Name a local account in the history of the jobs that this object submits without a login.
+
+        The command line calls this, so that it can tell people apart in a cluster without users.
+        """
+        self._submitter.account = account
 
     async def _expect_back(self, job_id: str, token: Revision) -> None:
         """Keep counting the worker of this claim for a short time after its process has exited.

@@ -21,7 +21,16 @@ from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, le
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.document import as_json, encode
-from raftkv.client.recipes.jobs.model.job import QUEUED, SUBMITTED, SUCCEEDED, Job, is_excluded, time_in
+from raftkv.client.recipes.jobs.model.job import (
+    NAME_BYTES_MAX,
+    QUEUED,
+    SUBMITTED,
+    SUCCEEDED,
+    Job,
+    is_excluded,
+    shortened,
+    time_in,
+)
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry, labels_of
 from raftkv.client.recipes.jobs.model.options import NewJob, Payload, plain_job, text_if_plain
 from raftkv.client.recipes.jobs.older_clients.marks import marked
@@ -96,6 +105,8 @@ class Submitter:
         """The value of the counter `n` after this submitter's last submit. None before the first submit."""
         self._is_alone = False
         """Whether the next submit can expect to find the counter unchanged."""
+        self.account = ""
+        """The local account that new jobs name as their submitter if the client has no login."""
 
     async def submit(self, given: Iterable[NewJob | Payload], who: str) -> list[Job]:
         """Implements `submit_all` of the queue. `who` is the submitter's name in the history."""
@@ -111,7 +122,7 @@ class Submitter:
             jobs = await self._with_waits(await self._new_among(made, named, stored))
             held.update(job.id for job in jobs if not job.is_on_hold)
             awaited = await self._awaited_by_label(jobs)
-        _begin_histories(jobs, held, who, self._table.kv._user_name)
+        _begin_histories(jobs, held, who, self._table.kv._user_name, self.account)
         try:
             start = 0
             for place, by_entry in awaited.items():
@@ -391,10 +402,12 @@ def _first_entries(who: str, user: str) -> Sequence[dict[str, Any]]:
     return Job("", "").submitted(who).moved(QUEUED, who).signed(user, None).history
 
 
-def _begin_histories(jobs: Iterable[Job], held: set[str], who: str, user: str) -> None:
+def _begin_histories(jobs: Iterable[Job], held: set[str], who: str, user: str, account: str) -> None:
     """Set the initial state and history of each job, and queue the jobs whose ids are not in `held`."""
     now = {"when": time_in(0.0)}
     submitted, queued = _first_entries(who, user)
+    if account and not user:
+        submitted = submitted | {"account": shortened(account, NAME_BYTES_MAX)}
     for job in jobs:
         job.history.append(submitted | now)
         if job.id not in held:

@@ -222,9 +222,11 @@ class LmdbKeyspace:
         arguments.
         """
         self._notice_foreign_writes()
+        if self._sums is None:  # as for a backup, which may be read on a system without RUSAGE_THREAD
+            return
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
-        if (is_trusted and not self._is_scrubbing) or self._sums is None:
+        if is_trusted and not self._is_scrubbing:
             return
         try:
             self._sums.check_between(self._trees, TABLE_NAMES[table], start, end, beside=beside, values=values)

@@ -1,7 +1,7 @@
 """Maintains `Job.logs`: where the output of each attempt is stored, and its last lines after a failure."""
 
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Sequence
 
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, NOTE_BYTES_MAX, TEXT_BYTES_MAX, Job, shortened
 from raftkv.client.recipes.jobs.storage.table import is_claim
@@ -15,10 +15,20 @@ TAILS_MAX: Final = 2
 TAIL_BYTES_MAX: Final = 3 * KIB
 
 
-async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines: str = "", problem: str = "") -> None:
+async def store_log(
+    claim: AsyncJobClaim,
+    machine: str,
+    path: str,
+    *,
+    last_lines: str = "",
+    problem: str = "",
+    devices: Sequence[str] = (),
+    directory: str = "",
+) -> None:
     """Add the log entry of a claim to its job, or replace the entry.
 
-    `problem` says why output is missing from the file. The write is retried through an outage while the claim is valid.
+    `problem` says why output is missing from the file. `devices` are the GPUs of the attempt, and `directory` is where
+    it runs if the job names none. The write is retried through an outage while the claim is valid.
     Raises FencingTokenStale, JobNotFound, NoSpace, and InvalidRequest if the job would become too large.
     """
     entry: dict[str, Any] = {
@@ -31,6 +41,10 @@ async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines
         entry["last_lines"] = _tail(last_lines)
     if problem:
         entry["problem"] = shortened(problem, NOTE_BYTES_MAX)
+    if devices:
+        entry["devices"] = list(devices)
+    if directory:
+        entry["directory"] = shortened(directory, TEXT_BYTES_MAX)
     table = claim._reporter.table
 
     refusals: list[NoSpace] = []

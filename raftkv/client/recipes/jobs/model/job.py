@@ -103,7 +103,8 @@ class Job:
         dead: Whether the job has failed because its last allowed attempt failed.
         owners: The names of the workers that run it now, at most 100. Not to be confused with `owner`.
         history: The latest state changes, oldest first. Each has `state`, `who`, `when` and `attempt`, and may have
-            `note`, `user`, and `lost` with the machines whose workers were lost.
+            `note`, `user`, and `lost` with the machines whose workers were lost. Without users, the first one has the
+            local `account` of a submitter on the command line.
         order: The job's sequence number in the order of submission.
         revision: The revision of the job's last change.
         pause: The older name of `retry_delay`.
@@ -130,7 +131,8 @@ class Job:
         directory: The directory in which `raftkv job work` runs the command.
         env: The additional environment variables of that command.
         logs: Where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
-            `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
+            `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file. It
+            has `devices` if the attempt got GPUs, and the worker's `directory` if the job names none.
         cron: The cron expression of a recurring job.
         zone: The time zone of `cron`.
         missed: "once" or "skip": whether a run is created after times of `cron` were missed.

@@ -16,6 +16,7 @@ from raftkv.client.recipes.jobs.model.job import (
     queue_name,
 )
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
@@ -58,9 +59,13 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         drains, failures = await read_drained(table), await others.failures.read()
         if why := await why_not_placed(table, job, drains, failures):
             return why
-        able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
+        listed = await others.list()
+        able = [worker for worker in listed if has_all(worker.resources, job.resources)]
         if job.resources and not able:
-            return f"No worker has what it needs: {', '.join(map(_shown_resource, job.resources.items()))}."
+            own = {name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS}
+            if not own or any(has_all(worker.resources, own) for worker in listed):
+                return "It needs a worker of `raftkv job work`, and this queue has none for it."
+            return f"No worker has what it needs: {', '.join(map(_shown_resource, own.items()))}."
         drained = sorted({worker.machine for worker in able} & drains.keys())
         # A machine of `job work` stays registered for its whole TTL after it has failed.
         present = {record.name for record in (await read_machines(kv, prefix)).values()}

@@ -26,6 +26,7 @@ No other file spells the name of a table or of a key. entries.py says which of t
 | `raftkv.retried/ID` | the run of this recurring job that was retried since its last run was made: see runs.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue: see worker/drain.py |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see placement/records.py |
+| `raftkv.logs/` | the pieces of log files that readers have asked for just now: see fleet/log_transfer.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they delay no later attempt, and do not wait for a previous worker.
@@ -78,6 +79,7 @@ CRON_NEW_TABLE: Final = b"raftkv.cron/new/"
 RETRIED_TABLE: Final = b"raftkv.retried/"
 DRAINED_TABLE: Final = b"raftkv.drained/"
 FLEET_TABLE: Final = b"raftkv.fleet/"
+LOG_TABLE: Final = b"raftkv.logs/"
 
 COUNTER_KEY: Final = b"n"
 LAST_UPKEEP_KEY: Final = b"tended"
@@ -218,6 +220,22 @@ class FleetKeys:
 
     def rank(self, job_id: str, claim_key: bytes) -> bytes:
         return self.ranks_of(job_id) + claim_key.rpartition(b"/")[2]
+
+
+class LogKeys:
+    """Builds the keys of requests for logs. The "r" keeps them apart from those of locks, which end in a lease id."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self._table = prefix + LOG_TABLE
+
+    def requests_to(self, machine: str) -> bytes:
+        return self._table + b"ask/" + machine.encode().replace(b"%", b"%25").replace(b"/", b"%2F") + b"/"
+
+    def request(self, machine: str, lease: int) -> bytes:
+        return self.requests_to(machine) + b"r%x" % lease
+
+    def answer(self, lease: int) -> bytes:
+        return self._table + b"got/r%x" % lease
 
 
 def has_no_keys(prefix: bytes) -> Compare:

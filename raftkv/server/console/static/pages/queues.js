@@ -1,7 +1,7 @@
 // Job queues and plain queues: the jobs by state, why one waits, its history, and what can be done.
 
-import { html, useEffect } from "../vendor/htm-preact.js";
-import { useChanges, useData } from "../api.js";
+import { html, useEffect, useState } from "../vendor/htm-preact.js";
+import { change, useChanges, useData } from "../api.js";
 import { count, date, duration, idOfText, textOfId } from "../format.js";
 import { Ago, ChangeButton, Command, Detail, Empty, Facts, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
@@ -146,18 +146,59 @@ const Job = ({ data, path }) =>
     <h3>Payload</h3><pre tabindex="0">${data.payload || html`<em>empty</em>`}</pre>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
     ${data.logs?.length > 0 && html`<h3>Output</h3>
-      ${data.logs.map((log) => html`<${Output} log=${log} hasRanks=${data.workers > 1} />`)}`}
+      ${data.logs.map((log) => html`<${Output} key=${log.path} log=${log} path=${path} hasRanks=${data.workers > 1} />`)}`}
     ${data.history?.length > 0 && html`<h3>History</h3>
       <ol class="timeline">${data.history.map((entry) => html`<li>
         <${State} name=${entry.state} /><span>${[entry.user ? `${entry.who} (user ${entry.user})` : entry.who, entry.text].filter(Boolean).join(": ")}</span>
         <${Ago} time=${entry.time} /></li>`)}</ol>`}`;
 
-/** Where the output of one attempt is, and its last lines after a failure. */
-const Output = ({ log, hasRanks }) =>
-  html`
-    <p>Attempt ${log.attempt}${hasRanks && `, rank ${log.rank}`}: <code>${log.machine}:${log.path}</code>
+const FOLLOW_MS = 2000;
+const LETTERS_KEPT = 500_000;
+
+/** Drops colours, and leaves the last state of each progress bar. */
+const plain = (text) =>
+  text.replace(/\x1b\[[0-9;?]*[A-Za-z]/g, "").split("\n").map((line) => line.split("\r").findLast(Boolean) ?? "").join("\n");
+
+/** `{text, problem}` of a log, which grows while its job runs and the page is visible. Null until the first answer. */
+function useLog(path, file, isWanted) {
+  const [shown, setShown] = useState(null);
+  useEffect(() => {
+    if (!isWanted) return undefined;
+    let [text, offset, timer, isCurrent] = ["", 0, null, true];
+    const load = async () => {
+      let piece = { is_growing: true };
+      if (!document.hidden) {
+        piece = await change(`${path}/log`, { path: file, offset })
+          .catch((error) => ({ text: "", next: offset, problem: error.message, is_growing: error.status === 0 || error.status >= 500 }));
+        const gap = piece.skipped_bytes ? `${text && "\n"}[${count(piece.skipped_bytes)} bytes are left out]\n` : "";
+        [text, offset] = [(text + gap + piece.text).slice(-LETTERS_KEPT), piece.next];
+        if (isCurrent) setShown({ text: plain(text), problem: piece.problem });
+      }
+      if (isCurrent && piece.is_growing) timer = setTimeout(load, FOLLOW_MS);
+    };
+    load();
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+      setShown(null);
+    };
+  }, [path, file, isWanted]);
+  return shown;
+}
+
+/** Where the output of one attempt is. The output is fetched on request; until then, the last lines of a failure. */
+function Output({ log, path, hasRanks }) {
+  const [isWanted, setWanted] = useState(false);
+  const shown = useLog(path, log.path, isWanted);
+  const text = shown?.text || log.last_lines;
+  return html`
+    <p class="log">Attempt ${log.attempt}${hasRanks && `, rank ${log.rank}`}: <code>${log.machine}:${log.path}</code>
+      ${log.devices && ` (devices ${log.devices.join(", ")})`}
       ${log.problem && ` (output is missing: ${log.problem})`}</p>
-    ${log.last_lines && html`<pre tabindex="0">${log.last_lines}</pre>`}`;
+    <p><button type="button" onClick=${() => setWanted(!isWanted)}>${isWanted ? "Hide output" : "Show output"}</button></p>
+    ${shown?.problem && html`<${Message} title="The output cannot be fetched."><p>${shown.problem}</p><//>`}
+    ${text ? html`<pre tabindex="0">${text}</pre>` : shown && !shown.problem && html`<p class="quiet">There is no output.</p>`}`;
+}
 
 /** A worker's link. Only web addresses become one: others could run a script. */
 const Address = ({ text }) =>

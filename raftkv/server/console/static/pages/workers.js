@@ -52,7 +52,7 @@ export function Workers({ parts: [selected], query: { search = "" } }) {
     title=${(data) => data.name} kind=${() => "Machine"} show=${Machine} />`;
   const empty = search
     ? html`<${Empty} title="Nothing found.">No machine has "${search}" in its name, its state or its queues.<//>`
-    : html`<${Empty} title="There are no workers." command=${raftkv("job work")}>This command starts one:<//>`;
+    : html`<${Empty} title="There are no workers." command=${raftkv("job work --logs job-logs")}>This command starts one:<//>`;
   const find = (text) => replace(link(["workers"], { search: text }));
   return html`
     <h1>Workers</h1>

@@ -8,6 +8,9 @@ from random import Random
 import pytest
 
 from raftkv.client.recipes.jobs.placement.pool_turns import ASKING_MAX
+from raftkv.client.recipes.jobs.queries.pool_requests import jobs_by_request
+from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
+from raftkv.client.recipes.jobs.storage.table import JobTable
 
 from .simulated import in_virtual_time, live
 from .test_machine import GPUS, job, with_machines
@@ -381,3 +384,23 @@ async def test_a_job_whose_quota_becomes_free_does_not_take_the_room_of_an_urgen
     await site.jobs.submit_all([job("urgent", gpu=8, priority_class="urgent")])
     await site.until(lambda: len(site.runs) == 2, 10)
     assert site.runs[1].id == "urgent"
+
+
+@in_virtual_time
+async def test_lists_name_the_job_of_a_request_and_say_in_short_why_jobs_wait(site):
+    pool = await pool_of(site, {"gpu": 4}, quotas={"eve": {"gpu": 1}})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("runs", gpu=4)])
+    await asyncio.sleep(1)
+    waiting = [job("asks", gpu=2), job("cores", cpu=17), job("refused", gpu=2, tenant="eve"), job("two", workers=2)]
+    await site.jobs.submit_all(waiting)
+    await asyncio.sleep(5)
+    jobs = await jobs_by_request(site.kv)
+    assert [jobs[request.id] for request in await pool.queue()] == [(b"q", "runs"), (b"q", "asks")]
+    reasons = await short_reasons(JobTable(site.kv, b"q/"), await site.jobs.list(state="queued"))
+    assert reasons.pop("refused").startswith("no grant: tenant 'eve' may have")
+    assert reasons == {
+        "asks": "waits for a grant of the pool",
+        "cores": "no worker has what it needs",
+        "two": "needs 2 machines, and only 1 can do it",
+    }

@@ -1,0 +1,255 @@
+"""`raftkv job logs`: prints the output of a job from its file, or gets it from the job's worker."""
+
+import codecs
+import re
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from typing import Any, Callable, Final, Mapping, TypeAlias, TypeVar
+
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.names import prefix_of
+from raftkv.client.recipes.base.outages import pause_or_raise
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.fleet.log_files import Piece, Wanted, read_piece, token_of
+from raftkv.client.recipes.jobs.model.job import Job, run_id
+from raftkv.client.recipes.jobs.storage.table import JobTable
+from raftkv.common.limits import KIB, MIB
+from raftkv.common.printable import printable
+from raftkv.errors import KeyNotFound, RaftKVError
+from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
+from raftkv_cli.jobs.options import ID, QUEUE, check_succeeded, jobs_of, queue_of
+from raftkv_cli.output import write_bytes, write_json, write_message
+from raftkv_cli.signals import while_output_is_read
+from raftkv_cli.spec import Action, Failed, Option, integer_at_least
+
+FETCHED_BYTES_MAX: Final = 8 * MIB
+FETCHED_BYTES_PER_S: Final = 32 * KIB
+"""One command fetches FETCHED_BYTES_MAX, and with --follow so much more, because pieces stay in the history."""
+ROUND_S: Final = 1.0
+LOCAL_ROUND_S: Final = 0.25
+QUIET_S: Final = 3.0
+"""After so long without an attempt, --follow says why the job waits."""
+
+_COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+_LAYOUT: Final = re.compile(r"([\n\r\t])")
+
+Log: TypeAlias = Mapping[str, Any]
+"""An entry of `Job.logs`."""
+T = TypeVar("T")
+
+
+class Reader:
+    """Prints one log file after the other."""
+
+    def __init__(self, call: Call) -> None:
+        self.table = JobTable(blocking(call.client), prefix_of(queue_of(call)))
+        self.log: Log = {}
+        self.is_local = True
+        self._is_json = call.output == "json"
+        self._wanted = Wanted(lines=call.options.get("--tail"))
+        self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
+        self._allowed_bytes, self._allowed_at = float(FETCHED_BYTES_MAX), time.monotonic()
+
+    def open(self, log: Log) -> None:
+        """Turns to another file. --tail concerns only the first one."""
+        self.log, self._wanted = log, Wanted() if self.log else self._wanted
+
+    def print_new(self, *, waits: bool = False) -> str:
+        """Prints what the file has now beyond the last call. Returns why that was not possible, or "".
+
+        With `waits`, a worker answers only when there is new output, or after a few seconds. Raises RaftKVError.
+        """
+        # Imported late, so that the other actions do not pay for importing asyncio.
+        from raftkv.client.recipes.jobs.fleet.log_transfer import LogUnavailable, fetch_piece
+
+        def get(wanted: Wanted, *, is_first: bool) -> Piece:
+            with suppress(OSError):
+                piece, self.is_local = read_piece(self.log["path"], wanted), True
+                return piece
+            self.is_local = False
+            wanted = wanted._replace(span_bytes=self._span_bytes()) if is_first else wanted
+            piece = run(fetch_piece(self.table.kv, self.table.prefix, self.log, wanted, waits=waits and is_first))
+            self._allowed_bytes -= len(piece.data)
+            return piece
+
+        try:
+            first = piece = get(self._wanted, is_first=True)
+            if piece.skipped_bytes:
+                write_message(
+                    "job",
+                    f"up to {piece.skipped_bytes} bytes are left out here, because at most {FETCHED_BYTES_MAX // MIB} "
+                    f"MiB and {FETCHED_BYTES_PER_S // KIB} KiB/s of a log go through the cluster: the file is "
+                    f"{place_of(self.log)}",
+                )
+            while True:
+                self._print(piece.data)
+                self._wanted = Wanted(piece.end)
+                if not piece.data or piece.end >= first.size_bytes:
+                    return ""
+                piece = get(self._wanted, is_first=False)
+        except LogUnavailable as error:
+            return str(error)
+
+    def print_kept(self, problem: str) -> None:
+        """Says why the file cannot be read, and prints the lines that the job has kept of it."""
+        kept = self.log.get("last_lines", "").splitlines(keepends=True)
+        if self._wanted.lines is not None:
+            kept = kept[max(len(kept) - self._wanted.lines, 0) :]
+        instead = "these are its last lines, which the job has kept" if kept else "the job has kept none of its lines"
+        write_message("job", f"cannot get {place_of(self.log)}: {problem}; {instead}")
+        if kept:
+            self._print("".join(kept).removesuffix("\n").encode() + b"\n")
+
+    def _span_bytes(self) -> int:
+        now = time.monotonic()
+        self._allowed_bytes = min(
+            self._allowed_bytes + FETCHED_BYTES_PER_S * (now - self._allowed_at), FETCHED_BYTES_MAX
+        )
+        self._allowed_at = now
+        return max(int(self._allowed_bytes), KIB)  # the last piece of a round may have overdrawn the allowance
+
+    def _print(self, data: bytes) -> None:
+        if not data:
+            return
+        if self._is_json:
+            about = {name: self.log[name] for name in ("attempt", "rank", "machine", "path")}
+            write_json(about | {"text": self._decoder.decode(data)})
+        else:
+            write_bytes(for_terminal(self._decoder.decode(data)).encode() if sys.stdout.isatty() else data)
+
+
+def for_terminal(text: str) -> str:
+    """Drops colours and escapes other control characters. Newlines, tabs and the returns of progress bars stay."""
+    parts = _LAYOUT.split(_COLOURS.sub("", text))
+    return "".join(part if place % 2 else printable(part) for place, part in enumerate(parts))
+
+
+def place_of(log: Log) -> str:
+    return f"{log['machine']}:{log['path']}"
+
+
+def chosen_logs(call: Call, job: Job, default_rank: int = 0) -> list[Log]:
+    """The job's logs of --attempt and --rank, the oldest first."""
+    attempt, rank = call.options.get("--attempt"), call.number("--rank", default_rank)
+    found = (log for log in job.logs if log["rank"] == rank and attempt in (None, log["attempt"]))
+    return sorted(found, key=lambda log: token_of(log["path"]))
+
+
+def logs(call: Call) -> int | None:
+    job = jobs_of(call).show(call.arguments["ID"])
+    if job.is_recurring:
+        latest = f"the latest is {run_id(job)}" if job.runs else "it has had none yet"
+        raise Failed(f"job {job.id} is recurring, so only its runs have output: {latest}")
+    if call.number("--rank") >= job.workers:
+        raise Failed(f"job {job.id} has no rank {call.number('--rank')}: its ranks are 0 to {job.workers - 1}")
+    if call.flag("--follow"):
+        call.opened.enter_context(warnings_on_stderr(call.verb))
+        with while_output_is_read():
+            check_succeeded(follow(call, Reader(call)))
+        return None
+    # The entry of a rank is written again at its failure, so the last one with lines shows why the attempt has failed.
+    attempt = call.number("--attempt", job.logs[-1]["attempt"] if job.logs else 0)
+    failed = [log["rank"] for log in job.logs[-job.workers :] if log["attempt"] == attempt and "last_lines" in log]
+    found = chosen_logs(call, job, failed[-1] if failed else 0)
+    if not found:
+        raise KeyNotFound(why_no_log(call, job))
+    if job.workers > 1 and "--rank" not in call.options:
+        write_message("job", f"this is rank {found[-1]['rank']} of {job.workers} machines; --rank shows another")
+    reader = Reader(call)
+    reader.open(found[-1])
+    if problem := reader.print_new():
+        reader.print_kept(problem)
+        return exit_codes.FAILED
+    if "problem" in found[-1]:
+        write_message("job", f"output is missing in the file: {found[-1]['problem']}")
+    return None
+
+
+def why_no_log(call: Call, job: Job) -> str:
+    if job.logs:
+        attempts, ranks = (", ".join(map(str, sorted({log[key] for log in job.logs}))) for key in ("attempt", "rank"))
+        return f"job {job.id} lists no such log, but those of attempts {attempts} and ranks {ranks}"
+    if job.has_run:
+        return f"job {job.id} lists no log: it has only just started, or was not run by `raftkv job work`"
+    return f"job {job.id} has not started, so it has no output. {jobs_of(call).explain(job.id)}"
+
+
+def follow(call: Call, reader: Reader) -> Job:
+    """Prints the latest log and all later ones as they grow. Returns the job when it has ended."""
+    from raftkv.client.recipes.jobs.fleet.log_transfer import is_written
+
+    jobs, job_id, deadline = jobs_of(call), call.arguments["ID"], Deadline(None)
+    done_token, quiet, is_explained, is_reported = -1, Deadline(QUIET_S), False, False
+
+    def patiently(step: Callable[[], T]) -> T:
+        while True:
+            try:
+                return step()
+            except RaftKVError as error:
+                run(pause_or_raise(reader.table.kv, deadline, f"job {job_id}", error))
+
+    while True:
+        job, this_round = patiently(partial(jobs.show, job_id)), Deadline(ROUND_S)
+        left = [log for log in chosen_logs(call, job) if token_of(log["path"]) > done_token]
+        if not left:
+            if job.has_ended:
+                if not reader.log and job.has_run:
+                    write_message("job", why_no_log(call, job))
+                return job
+            if quiet.has_passed and not is_explained and (why := patiently(partial(jobs.explain, job_id))):
+                write_message("job", f"job {job_id} waits: {why}")
+                is_explained = True
+            time.sleep(LOCAL_ROUND_S)
+            continue
+        log = left[0 if reader.log else -1]
+        if log["path"] != reader.log.get("path"):
+            if reader.log:
+                write_message("job", f"attempt {log['attempt']} on {log['machine']}:")
+            reader.open(log)
+            is_reported = False
+        # This is asked first, so that the read after the command's end gets all its output.
+        is_live = patiently(lambda: run(is_written(reader.table, job_id, reader.log)))
+        problem = patiently(partial(reader.print_new, waits=is_live))
+        if not is_live:
+            if problem:  # the entry has got its last lines meanwhile
+                entries = patiently(partial(jobs.show, job_id)).logs
+                reader.log = next((each for each in entries if each["path"] == log["path"]), log)
+                reader.print_kept(problem)
+            done_token, quiet, is_explained = token_of(log["path"]), Deadline(QUIET_S), False
+            continue
+        if problem and not is_reported:
+            write_message("job", f"cannot get {place_of(log)} for now: {problem}")
+        is_reported = bool(problem)
+        time.sleep(5 * ROUND_S if problem else LOCAL_ROUND_S if reader.is_local else this_round.remaining_s)
+
+
+LOGS = Action(
+    logs,
+    "print the output of a job, from any machine",
+    (ID,),
+    (
+        QUEUE,
+        Option("--follow", "go on until the job has ended, also through further attempts", short="-f"),
+        Option("--tail", "print only so many lines at the end", "LINES", convert=integer_at_least(0, 10**9)),
+        Option("--attempt", "which attempt, from 1 (default: the latest)", "NUMBER", convert=integer_at_least(1)),
+        Option(
+            "--rank",
+            "which machine of a job for several, from 0 (default 0; without --follow, the one that has failed)",
+            "NUMBER",
+            convert=integer_at_least(0),
+        ),
+    ),
+    "The log file is read directly if this machine has it. Otherwise the job's worker sends it through the cluster, "
+    f"which needs the right to write the queue. It then sends at most the last {FETCHED_BYTES_MAX // MIB} MiB, and "
+    f"with --follow {FETCHED_BYTES_PER_S // KIB} KiB/s more. If the machine is down, the last lines of a failed "
+    "attempt are printed, with exit code 1. With --follow, the exit code is 0 if the job has succeeded, and "
+    "otherwise 1.",
+    examples=(
+        ("raftkv job logs run-7 --follow", "prints the output as it comes, and ends with the job"),
+        ("raftkv job logs run-7 --attempt 1 --tail 20", "the end of the first attempt"),
+    ),
+)

@@ -1,0 +1,108 @@
+"""The warning of `raftkv job submit` that no known worker could run a job, with the nearest thing that exists."""
+
+import re
+from contextlib import suppress
+from difflib import get_close_matches
+from typing import Any, Final, Iterable, Mapping, Sequence
+
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.names import prefix_of
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
+from raftkv.client.recipes.jobs.storage.keys import WORKER_TABLE
+from raftkv.client.recipes.jobs.worker.registry import Worker
+from raftkv.client.recipes.queue_search import find_prefixes
+from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv_cli.call import Call
+from raftkv_cli.jobs.options import jobs_of, pairs, queue_of
+from raftkv_cli.output import is_terminal, readable, write_message
+
+NAMED_MAX: Final = 5
+SEARCHED_PAGES_MAX: Final = 20
+"""The search for other queues reads so many pages of keys at most, so that a submit to a large cluster stays quick."""
+GIB_OF_UNIT: Final = {"k": 2**-20, "m": 2**-10, "g": 1, "t": 2**10}
+
+Resources = Mapping[str, Any]
+
+
+def warn_if_unrunnable(call: Call, job: Job) -> None:
+    """Warns on standard error about a job that was just submitted."""
+    with suppress(RaftKVError):  # the job was submitted all the same
+        workers = jobs_of(call).workers()
+        if problem := why_no_worker_can(job, workers) if workers else why_queue_is_doubtful(call):
+            write_message("job", f"warning: {problem}")
+
+
+def why_queue_is_doubtful(call: Call) -> str:
+    """For a queue without workers. If no queue has any, they are probably started later, so only people are told."""
+    queue, others = queue_of(call), []
+    with suppress(PermissionDenied):
+        found = run(find_prefixes(blocking(call.client), WORKER_TABLE, pages_max=SEARCHED_PAGES_MAX))
+        others = [prefix[:-1] for prefix in found if prefix != prefix_of(queue)]
+    by_name = {readable(name): name for name in others}
+    similar = get_close_matches(readable(queue), by_name)
+    # Keys of other programs can look like those of workers.
+    names = [name for name in [*(similar or by_name)][:NAMED_MAX] if call.client.jobs(by_name[name]).workers()]
+    text = f"queue {readable(queue)!r} has no worker"
+    if names and similar:
+        return f"{text}; did you mean --queue {names[0]}?"
+    if names:
+        return f"{text}; --queue can name one that has: {', '.join(names)}"
+    return f"{text} yet; `raftkv job work` starts one" if is_terminal() else ""
+
+
+def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
+    """Returns "" if the workers could run the job once they are free."""
+    able = [worker for worker in workers if has_all(worker.resources, job.resources)]
+    if able:
+        # A worker in Python can take several ranks of a job, but a machine takes only one.
+        count = len({worker.machine for worker in able})
+        if count < job.workers and all(has_all(worker.resources, RUNS_COMMANDS) for worker in able):
+            return f"the job needs {job.workers} machines at once, and only {count} of this queue can run it"
+        return ""
+    wanted = {name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS}
+    offered = [worker.resources for worker in workers]
+    if any(has_all(has, wanted) for has in offered):
+        return "--here, --directory and --env need a worker of `raftkv job work`, and this queue has none for the job"
+    text = f"no worker of this queue has {pairs(wanted)}, so the job waits until one comes"
+    meant = {name: amount for each in wanted.items() for name, amount in corrected(*each, offered).items()}
+    meant |= {name: amount for name, amount in wanted.items() if meant.get(name) == 1 and not isinstance(amount, str)}
+    if any(has_all(has, meant) for has in offered):
+        return f"{text}; did you mean --resources {pairs(meant)}?"
+    nearest = max(offered, key=lambda has: sum(share_of(has, name, amount) for name, amount in meant.items()))
+    has = pairs({name: amount for name, amount in nearest.items() if name not in RUNS_COMMANDS})
+    return f"{text}; the nearest one has {has or 'no resources'}"
+
+
+def corrected(name: str, amount: Any, offered: Sequence[Resources]) -> dict[str, Any]:
+    """What one resource of a job probably means, in the names and values that the workers have."""
+    names = {each for has in offered for each in has} - RUNS_COMMANDS.keys()
+    if name not in names:
+        name = next((each for each in sorted(names) if each[:3] == name[:3].lower() == "mem"), closest(name, names))
+    values = [has[name] for has in offered if name in has]
+    if not isinstance(amount, str) or amount in values or not values:
+        return {name: amount}
+    if all(isinstance(value, str) for value in values):
+        return {name: closest(amount, values)}
+    if size := re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?([kmgt])i?b?", amount.lower()):
+        return {name: float(size[1]) * GIB_OF_UNIT[size[2]]}
+    if name == "gpu":  # a model, also as Slurm's a100:2
+        model, _, count = amount.partition(":")
+        models = [str(has[GPU_MODEL]) for has in offered if GPU_MODEL in has]
+        return {name: int(count) if re.fullmatch(r"[0-9]{1,6}", count) else 1, GPU_MODEL: closest(model, models, 0.8)}
+    return {name: amount}
+
+
+def closest(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
+    """The known word that is most like this one, or else the word itself."""
+    by_lower = {each.lower(): each for each in known}
+    return next((by_lower[each] for each in get_close_matches(word.lower(), by_lower, 1, cutoff)), word)
+
+
+def share_of(has: Resources, name: str, amount: Any) -> float:
+    """How much of one wanted resource a worker has, from 0 to 1."""
+    if has_all(has, {name: amount}):
+        return 1.0
+    own = has.get(name, 0)
+    return 0.0 if isinstance(own, str) or isinstance(amount, str) else float(own / amount)

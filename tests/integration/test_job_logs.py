@@ -1,0 +1,142 @@
+"""`raftkv job logs` with real workers, whose files the reader cannot open."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import raftkv
+from raftkv.common.limits import MIB
+from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.snippets import PROJECT
+
+from .in_process import raftkv_
+from .test_auth import ANN, ENVIRONMENT, EVE, ROOT, found
+from .test_job_work import Site
+
+pytestmark = pytest.mark.integration
+
+ELSEWHERE = ("--logs", "/proc/self/cwd/logs")
+"""In every other process than the worker, this path leads to another directory, as on another machine."""
+TRAIN = """
+import argparse
+parser = argparse.ArgumentParser(usage=argparse.SUPPRESS)
+parser.add_argument("--lr", required=True)
+print("training with rate", parser.parse_args().lr)
+"""
+
+
+@pytest.fixture
+def site(healthy, kv, tmp_path):
+    made = Site(healthy, kv, tmp_path)
+    yield made
+    made.close()
+
+
+def job(site, *words):
+    return raftkv_(site.cluster, "job", *words, "--queue", site.queue)
+
+
+def test_the_page_of_the_first_job(site):
+    """The worker has neither the user's directory nor the `python` of the user's environment."""
+    site.worker(*ELSEWHERE)
+    project, tools = site.folder / "project", site.folder / "project/venv/bin"
+    tools.mkdir(parents=True)
+    (project / "train.py").write_text(TRAIN)
+    for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
+        (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
+        (tools / name).chmod(0o755)
+    (session,) = re.findall(r"```console\n(.*?)```", (PROJECT / "docs/first-job.md").read_text(), re.DOTALL)
+    commands = re.findall(r"^\$ (.*)\n", session, re.MULTILINE)
+    assert len(commands) == 5
+    wait_until(site.jobs.workers, "the worker", deadline_s=60)
+    script = "\n".join(commands).replace("host1:2379,host2:2379,host3:2379", site.cluster.endpoints)
+    environment = raftkv_environment({"PATH": f"{tools}:{os.environ['PATH']}", "RAFTKV_QUEUE": site.queue})
+    done = subprocess.run(
+        ["sh", "-c", f"exec 2>&1\n{script}"], cwd=project, env=environment, capture_output=True, text=True, timeout=120
+    )
+    said = re.sub(r"^raftkv job: job \S+ waits: .*\n", "", done.stdout, flags=re.MULTILINE)  # on a busy machine
+    assert (done.returncode, said) == (0, re.sub(r"^\$ .*\n", "", session, flags=re.MULTILINE))
+    shown = job(site, "show", "try-2")[1]
+    assert f"command: python train.py --lr 0.1\ndirectory: {project}\nresources: gpu=1\ndevices: GPU-a on m1\n" in shown
+
+    job(site, "submit", "cat train.py", "--id", "lost", "--attempts", "1")
+    assert f"it ran in {site.folder} on m1 with the worker's PATH: submit it with --here" in site.ended("lost").error
+
+
+def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines(site, start):
+    worker = site.worker(*ELSEWHERE)
+    line = r"printf 'a\377\n'; until [ -e go ]; do sleep 0.05; done; echo attempt $RAFTKV_JOB_ATTEMPT; exit 3"
+    site.submit(line, job_id="a", attempts=2)
+    reader = start(*RAFTKV, "job", "logs", "a", "--follow", "--queue", site.queue)
+    wait_until(lambda: b"a\xff\n" in reader.log_path.read_bytes(), "the first line", deadline_s=60)
+    (site.folder / "go").touch()
+    assert reader.wait_exit(60) == 1
+    assert reader.log_path.read_bytes().endswith(
+        b"a\xff\nattempt 1\nraftkv job: attempt 2 on m1:\na\xff\nattempt 2\n"
+        b"raftkv job: job a is failed: exit code 3 (attempt 2 of 2)\n"
+    )
+    assert job(site, "logs", "a", "--attempt", "1", "--tail", "1") == (0, "attempt 1\n", "")
+    assert '"text": "a\\\\xff\\nattempt 2\\n"' in job(site, "logs", "a", "-o", "json")[1]
+    assert job(site, "logs", "a", "--attempt", "3")[0] == 3
+    worker.send(signal.SIGTERM)
+    worker.wait_exit(60)
+    code, kept, said = job(site, "logs", "a", "--tail", "1")
+    assert (code, kept, "m1 is down" in said) == (1, "attempt 2\n", True)
+
+
+def test_ranks_and_files_that_the_reader_has(site):
+    workers = [site.worker(name=name, gpus=0) for name in ("m1", "m2")]
+    line = "echo rank $RAFTKV_JOB_RANK; touch $RAFTKV_JOB_RANK; [ $RAFTKV_JOB_RANK = 0 ] && exec sleep 600; "
+    site.ended(site.submit(line + "until [ -e 0 ]; do sleep 0.05; done; exit 1", job_id="a", workers=2, attempts=1))
+    assert job(site, "logs", "a", "--follow")[:2] == (1, "rank 0\n")
+    for worker in workers:
+        worker.kill()
+    assert job(site, "logs", "a")[:2] == (0, "rank 1\n"), "the rank that has failed"
+    assert job(site, "logs", "a", "--rank", "0") == (0, "rank 0\n", "")
+
+
+def test_of_a_log_of_a_gibibyte_only_the_end_goes_through_the_cluster(site, kv):
+    site.worker(*ELSEWHERE)
+    site.ended(site.submit("true", job_id="a"))
+    (path,) = (site.folder / "logs").glob("*/a.*.log")
+    with path.open("r+b") as file:
+        file.seek(1024 * MIB)
+        file.write(b"\nthe end\n")
+    code, output, said = job(site, "logs", "a")
+    assert (code, len(output), output[-8:]) == (0, 8 * MIB, "the end\n")
+    assert f"{1016 * MIB + 9} bytes are left out" in said
+    assert job(site, "logs", "a", "--tail", "1") == (0, "the end\n", "")
+    assert kv.get_prefix(f"{site.queue}/raftkv.logs/") == []
+
+
+def test_logs_have_the_rights_of_the_queue(make_cluster, tmp_path):
+    cluster = make_cluster(environment=ENVIRONMENT, size=1).start()
+    found(cluster)
+    with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1]) as root:
+        for name, kind in (("worker", "readwrite"), ("guest", "read")):
+            root.role_add(name)
+            root.role_grant_permission(name, kind, prefix="a/")
+            root.user_add(name, "secret")
+            root.user_grant_role(name, name)
+        root.user_add(*EVE)
+        made = Site(cluster, root, tmp_path, prefix="a")
+        try:
+            made.worker(*ELSEWHERE, RAFTKV_USER="worker", RAFTKV_PASSWORD="secret")
+            made.ended(made.submit("seq 30; false", job_id="a", attempts=1))
+            ann, guest, eve = (
+                job(made, "logs", "a", "--user", ":".join(who)) for who in (ANN, ("guest", "secret"), EVE)
+            )
+            made.jobs.submit("x", job_id="held", hold=True)
+            listed = raftkv_(cluster, "job", "list", "--active", "--user", "guest:secret")
+        finally:
+            made.close()
+    assert (ann[0], ann[1].split()) == (0, [str(number) for number in range(1, 31)])
+    assert (guest[0], guest[1].split(), "right to write" in guest[2]) == (1, ann[1].split()[10:], True)
+    assert (eve[:2], "permission_denied" in eve[2]) == ((1, ""), True)
+    assert (listed[0], "held" in listed[1]) == (0, True)

@@ -1,0 +1,89 @@
+"""Lists of what runs and waits, changes of several jobs, the limit of a wait, and the choice of the queue."""
+
+import re
+
+import pytest
+
+from raftkv_cli.jobs.listing import elapsed
+
+
+def rows_of(stdout):
+    head, *lines = stdout.decode().splitlines()
+    starts = [found.start() for found in re.finditer(r"\S+", head)]
+    cells = (
+        [line[start:end].strip() for start, end in zip(starts, [*starts[1:], None], strict=True)] for line in lines
+    )
+    return [dict(zip(head.lower().split(), row, strict=True)) for row in cells]
+
+
+def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluster, monkeypatch):
+    monkeypatch.setenv("LOGNAME", "ann")
+    for line in (
+        "train --id runs --resources gpu=1 --queue a",
+        "train --id next --resources gpu=1 --queue a --tenant vision",
+        "train --id large --resources gpu=9 --workers 2 --queue a --priority 1",
+        "merge --id later --needs runs --queue a",
+        "x --id alone --queue b",
+        "x --id ended --queue b",
+        "x --id paused --queue c",
+    ):
+        cli("job", "submit", *line.split())
+    cli("job", "cancel", "ended", "--queue", "b")
+    cli("job", "pause", "--queue", "c")
+    cluster.kv.queue("items").put("not a job")
+    with cluster.kv.jobs("a", worker="m1:7", resources={"gpu": 8}) as jobs, jobs.claim(0):
+        rows = rows_of(cli("job", "list", "--active").stdout)
+        documents = cli("job", "list", "--active", "--queue", "a", "--limit", "2", "-o", "json").document
+    assert all(re.fullmatch(r"0:\d\d", row.pop("time")) for row in rows)
+    assert [[*row.values()] for row in rows] == [
+        ["a", "runs", "running", "ann", "m1", "gpu=1", "", "train"],
+        ["a", "large", "queued", "ann", "", "2 x gpu=9", "no worker has what it needs", "train"],
+        ["a", "next", "queued", "vision", "", "gpu=1", "waits for its turn", "train"],
+        ["b", "alone", "queued", "ann", "", "", "the queue has no worker", "x"],
+        ["c", "paused", "queued", "ann", "", "", "the queue is paused", "x"],
+        ["a", "later", "submitted", "ann", "", "", "needs runs", "merge"],
+    ]
+    assert [(one["queue"], one["id"], one["since"] > 0) for one in documents] == [
+        ("a", "runs", True),
+        ("a", "large", True),
+    ]
+
+
+def test_times_are_written_as_squeue_does():
+    assert [*map(elapsed, (-1, 435, 11_235, 183_600))] == ["0:00", "7:15", "3:07:15", "2-03:00:00"]
+
+
+def test_several_jobs_are_changed_although_one_cannot_be(cli, cluster):
+    for job_id in "abc":
+        cli("job", "submit", "x", "--id", job_id)
+    code, stdout, stderr = cli("job", "cancel", "a", "none", "b", "a")
+    assert (code, stdout, "there is no job 'none'" in stderr) == (3, b"a cancelled\nb cancelled\n", True)
+    assert [job["state"] for job in cli("job", "retry", "a", "b", "-o", "json").document] == ["queued", "queued"]
+    assert cli("job", "cancel", "a")[:2] == (0, b"cancelled\n")
+    assert cli("job", "remove", "c", "a")[:2] == (1, b"a removed\n")
+
+
+@pytest.mark.parametrize("which", [["a"], ["--label", "run=7"]])
+def test_a_wait_can_have_a_limit(cli, cluster, which):
+    cli("job", "submit", "x", "--id", "a", "--label", "run=7")
+    assert cli("job", "wait", *which, "--wait", "0.05", "-E", "9").code == 9
+    code, _, stderr = cli("job", "wait", *which, "--wait", "0")
+    assert (code, "queued after 0 s" in stderr) == (4, True)
+    with cluster.kv.jobs("jobs") as jobs, jobs.claim(0):
+        pass
+    assert cli("job", "wait", *which, "--wait", "0").code == 0
+    assert cli("job", "wait", *which, "--queue", "other", "--wait", "0").code == 3
+
+
+def test_a_variable_names_the_queue_and_a_job_reports_to_its_own(cli, cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_QUEUE", "default")
+    cli("job", "submit", "x", "--id", "a")
+    cli("job", "submit", "x", "--id", "b", "--queue", "own")
+    with cluster.kv.jobs("default") as first, cluster.kv.jobs("own") as second:
+        other, own = first.claim(0), second.claim(0)
+        monkeypatch.setenv("RAFTKV_JOB_ID", "b")
+        monkeypatch.setenv("RAFTKV_JOB_QUEUE", "own")
+        assert cli("job", "heartbeat", "b", str(own.token), "half").code == 0
+        assert cli("job", "heartbeat", "b", str(own.token), "--queue", "default").code == 3
+        assert cli("job", "complete", "a", str(other.token)).code == 0
+        assert cli("job", "fail", "b", str(own.token), "--no-retry").stdout == b"failed\n"

@@ -1,0 +1,160 @@
+"""What `job submit` takes from the submitter, and what it warns of."""
+
+import os
+import subprocess
+
+import pytest
+
+from raftkv.client.recipes.jobs.model.job import Job
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.errors import NotAcquired
+from raftkv_cli.job_work.causes import advice_on_missing_file
+from raftkv_cli.job_work.supervisor import Ending
+
+A100 = {"cpu": 64, "mem_gb": 512, "gpu": 4, "gpu_model": "a100", **RUNS_COMMANDS}
+T4 = {"cpu": 16, "mem_gb": 64, "gpu": 8, "gpu_model": "t4", **RUNS_COMMANDS}
+
+
+@pytest.fixture
+def with_workers(cluster):
+    """Registers a worker with each of the given resources."""
+    queues = []
+
+    def add(*resources, queue="jobs"):
+        for has in resources:
+            queues.append(cluster.kv.jobs(queue, worker=f"m{len(queues)}:1", resources=has))
+            with pytest.raises(NotAcquired):
+                queues[-1].claim(0)
+
+    yield add
+    for jobs in queues:
+        jobs.close()
+
+
+def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(cli, cluster, tmp_path, monkeypatch):
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "home").symlink_to("disk")
+    monkeypatch.chdir(tmp_path / "home")
+    monkeypatch.setattr(
+        os, "environ", {"PWD": str(tmp_path / "home"), "PATH": "/v/bin", "VIRTUAL_ENV": "/v", "KEY": "s"}
+    )
+    assert cli("job", "submit", "--here", "--id", "a", "--env", "SEED=7", "--", "python", "a b.py") == (0, b"a\n", "")
+    job = cluster.kv.jobs("jobs").show("a")
+    assert (job.directory, job.env) == (str(tmp_path / "home"), {"PATH": "/v/bin", "VIRTUAL_ENV": "/v", "SEED": "7"})
+    os.environ["PWD"] = "/"  # as after a program has changed its directory
+    cli("job", "submit", "x", "--here", "--id", "b", "--env", "PATH=/bin")
+    job = cluster.kv.jobs("jobs").show("b")
+    assert (job.directory, job.env["PATH"]) == (str(tmp_path / "disk"), "/bin")
+    assert "exclude each other" in cli("job", "submit", "x", "--here", "--directory", "/").stderr
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_advised"),
+    [
+        (Ending(2, tail="python: can't open file '/w/train.py': [Errno 2] No such file or directory\n"), True),
+        (Ending(127, tail="sh: 1: source: nicht gefunden\n"), True),
+        (Ending(1, tail="ModuleNotFoundError: No module named 'torch'\n"), True),
+        (Ending(problem="cannot run train: No such file or directory"), True),
+        (Ending(problem="cannot enter the directory /x: No such file or directory"), False),
+        (Ending(1, tail="cache: No such file or directory\n" + "epoch\n" * 5 + "loss is nan\n"), False),
+    ],
+)
+def test_a_failure_for_a_missing_file_says_where_the_job_ran(ending, is_advised):
+    advice = advice_on_missing_file(ending, Job("a", "x"), "m1", "/w")
+    assert ("in /w on m1" in advice and "--here" in advice) if is_advised else not advice
+    assert not advice_on_missing_file(ending, Job("a", "x", directory="/h", env={"PATH": "/v"}), "m1", "/w")
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ("--resources gpus=1", "did you mean --resources gpu=1?"),
+        ("--resources gpu=a100", "did you mean --resources gpu=1,gpu_model=a100?"),
+        ("--resources gpu=A100:2,cpus=4", "did you mean --resources gpu=2,gpu_model=a100,cpu=4?"),
+        ("--resources mem_gb=64G", "did you mean --resources mem_gb=64?"),
+        ("--resources memory=512MB", "did you mean --resources mem_gb=0.5?"),
+        ("--resources gpu=1,gpu_model=T4", "did you mean --resources gpu=1,gpu_model=t4?"),
+        ("--resources gpu=16", "the nearest one has cpu=16,mem_gb=64,gpu=8,gpu_model=t4"),
+        ("--resources gpu=5,gpu_model=a100", "the nearest one has cpu=64,mem_gb=512,gpu=4,gpu_model=a100"),
+        ("--resources gpu=8 --workers 2", "needs 2 machines at once, and only 1"),
+        ("--queue job", "queue 'job' has no worker; did you mean --queue jobs?"),
+        ("--queue vision", "queue 'vision' has no worker; --queue can name one that has: jobs"),
+        ("--resources gpu=4,gpu_model=a100 --here", ""),
+        ("--resources gpu=4 --workers 2", ""),
+    ],
+)
+def test_a_job_that_no_worker_can_run_is_submitted_with_a_warning(cli, with_workers, options, advice):
+    with_workers(A100, T4)
+    code, stdout, stderr = cli("job", "submit", "x", "--id", "a", *options.split())
+    assert (code, stdout) == (0, b"a\n")
+    assert (advice in stderr and stderr.count("\n") == 1) if advice else stderr == ""
+
+
+def test_a_job_for_job_work_is_told_that_the_queue_has_only_other_workers(cli, with_workers):
+    with_workers({})
+    assert "need a worker of `raftkv job work`" in cli("job", "submit", "x", "--here", "--id", "a").stderr
+    assert b"why: It needs a worker of `raftkv job work`" in cli("job", "show", "a").stdout
+
+
+@pytest.fixture
+def as_user(cli, monkeypatch):
+    def run(account, *words, stdin=b""):
+        monkeypatch.setenv("LOGNAME", account)
+        return cli("job", *words, stdin=stdin)
+
+    return run
+
+
+def test_a_sweep_says_that_it_has_other_lines(as_user, cluster):
+    assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\n").stderr == ""
+    assert as_user("ann", "submit", "--sweep", "lr.2", stdin=b"c\n").stderr == ""
+    assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\nb\n").stderr == ""
+    assert "also has 1 other line " in as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntypo\nb\n").stderr
+
+
+def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, cluster):
+    def states():
+        return {job.payload: job.state for job in cluster.kv.jobs("jobs").list()}
+
+    as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
+    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"vision\n").stderr
+    code, _, said = as_user("eve", "cancel", "--sweep", "lr")
+    assert (code, "jobs of ann, bob, and none of yours" in said) == (1, True)
+    code, _, said = as_user("bob", "cancel", "--sweep", "lr")
+    assert (code, "jobs of ann, which stay" in said) == (0, True)
+    assert as_user("ann", "remove", "--sweep", "lr").code == 3
+    assert states() == {"speech": "queued", "vision": "cancelled"}
+    assert as_user("eve", "cancel", "--label", "sweep=lr").code == 0
+    assert states() == {"speech": "cancelled", "vision": "cancelled"}
+
+
+def test_the_sweep_of_one_person_can_be_cancelled_by_another(as_user, cluster):
+    as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
+    code, _, said = as_user("root", "cancel", "--sweep", "lr")
+    assert (code, "are those of ann" in said) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "command"),
+    [
+        ("runs.csv", b"\xef\xbb\xbflr,batch size\r\n0.1,32\r\n", "python train.py --lr 0.1 --batch-size 32"),
+        ("my runs.TSV", b"lr\tseed\n0.1\t7\n", "python train.py --lr 0.1 --seed 7"),
+        ("runs.csv", b'"lr";"seed"\n0,1;7\n', "python train.py --lr 0,1 --seed 7"),
+        ("runs.csv", b",lr\n0,0.1\n", "python train.py --lr 0.1"),
+        ("runs.csv", b"lr\n0.1\n", "python train.py --lr 0.1"),
+    ],
+)
+def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(cli, cluster, tmp_path, name, content, command):
+    (tmp_path / name).write_bytes(content)
+    code, _, said = cli("job", "submit", "--sweep", "lr", str(tmp_path / name))
+    assert (code, cluster.kv.jobs("jobs").list()) == (1, [])
+    advice = said.partition("as with: ")[2].rpartition("|")[0]
+    assert subprocess.run(advice, shell=True, capture_output=True, text=True, check=True).stdout.strip() == command
+
+
+@pytest.mark.parametrize(
+    "content", ["python a.py x,y\npython a.py z,y\n", "train --rates 1,2\n", "./a.sh\n", "make all\n"]
+)
+def test_commands_may_be_in_a_csv_file(cli, cluster, tmp_path, content):
+    (tmp_path / "runs.csv").write_text(content)
+    assert cli("job", "submit", "--sweep", "lr", str(tmp_path / "runs.csv")).code == 0
