@@ -87,3 +87,16 @@ def same_verb(words: Sequence[str]) -> tuple[str, int]:
         if verb is not None:
             return verb, count
     return "", 0
+
+
+SUBMIT_ADVICE = {
+    **dict.fromkeys(("--gpu", "--gpus", "--gres"), "--resources gpu=1"),
+    **dict.fromkeys(("--cpus", "--cpus-per-task"), "--resources cpu=4"),
+    "--mem": "--resources mem_gb=64",
+    "--nodes": "--workers",
+    "--time": "--run-limit",
+    "--partition": "--queue",
+    **dict.fromkeys(("--chdir", "--cwd"), "--directory"),
+}
+"""What `job submit` has in place of options of sbatch and hq."""
+OTHER_QUEUE = "; if it is in another queue, name that with --queue"

@@ -170,7 +170,11 @@ def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | N
             return find_long_option(word, table)
     option = table.get(name) or table.get(translated_option(name, ""))
     if option is None:
-        raise UsageError(f"unknown option {name}{suggestion(name, table)}")
+        from raftkv_cli.habits import SUBMIT_ADVICE
+
+        is_advised = name in SUBMIT_ADVICE and "--here" in table
+        advice = f"; did you mean {SUBMIT_ADVICE[name]}?" if is_advised else suggestion(name, table)
+        raise UsageError(f"unknown option {name}{advice}")
     return option, inline
 
 

@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 
 import raftkv
 from raftkv.client.recipes.jobs.fleet.logs import store_log
+from tests.integration.test_console_routes import to_id
 from tests.integration.test_job_work import Site
 
 pytestmark = pytest.mark.browser
@@ -38,7 +39,7 @@ def test_the_output_comes_from_the_worker_as_text(cluster, open_page, tmp_path):
         site.worker()
         line = r"printf '<b>1%%\r\033[31m<i>one\n'; until [ -e go ]; do sleep 0.1; done; echo '<b>two'"
         site.submit(line, job_id="first")
-        page = open_page(cluster.nodes[0], "#/queues")
+        page = open_page(cluster.nodes[0], f"#/queues/{to_id(f'jobs:{site.queue}')}")
         page.get_by_role("link", name="first").click()
         page.get_by_role("button", name="Show output").click(timeout=60_000)
         output = page.get_by_role("region", name="Details").locator("pre").last

@@ -95,6 +95,7 @@ def become(system):
 
     builtins.open = open_there
     selectors.DefaultSelector = selectors.SelectSelector  # epoll has gone
+    tempfile._O_TMPFILE_WORKS = False  # it was loaded with O_TMPFILE
     sys.platform = system
 
 

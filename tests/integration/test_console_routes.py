@@ -19,6 +19,7 @@ import raftkv
 from raftkv.client.recipes.jobs.fleet.logs import store_log
 from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.model import job as job_model
+from raftkv.client.recipes.jobs.model.job import STATES
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.client.sansio.txn import Put
@@ -343,7 +344,7 @@ def test_how_many_jobs_have_failed(kv, browser):
             claim = jobs.claim(20)
             claim.complete() if payload == "failed" else claim.fail("no GPU")
         shown = browser.get(f"queues/{browser.until_listed('queues', 'console/failures')['id']}")
-        assert shown["counts"] == {"queued": 0, "running": 0, "other": 3, "failed": 2, "timed_out": 0}
+        assert shown["counts"] == dict.fromkeys(STATES, 0) | {"other": 3, "failed": 2, "succeeded": 1}
 
 
 def test_items_of_a_queue(kv, browser):
@@ -643,7 +644,8 @@ def test_a_user_sees_and_changes_only_what_is_permitted(guarded):
         session = browser.get("session")
         assert (session["authentication"], session["user"]) == (True, None)
         for path in (*ROUTES, "events", "events?of=locks"):
-            assert browser.ask(f"/api/v1/{path.replace('*', to_id('x'))}")[0] == 401, path
+            body = None if "GET" in ROUTES.get(path, ["GET"]) else {}
+            assert browser.ask(f"/api/v1/{path.replace('*', to_id('x'))}", body)[0] == 401, path
         login = {"user": ANN[0], "password": ANN[1]}
         assert browser.ask("/api/v1/login", login | {"password": "wrong"})[0] == 401
         assert browser.ask("/api/v1/login", login, Cookie="")[0] == 403, "a page of another origin may have sent it"

@@ -115,7 +115,7 @@ def test_a_sweep_from_a_file(job, tmp_path):
     job("fail", job_id, token)
     code, out, error = job("wait", "--sweep", "lr")
     assert (code, out) == (1, "4 of 4 ended: 1 failed, 3 cancelled\n")
-    assert "raftkv job retry --label sweep=lr" in error
+    assert "raftkv job retry --sweep lr" in error
     assert "max_failures is reached" in job("show", ids[1])[1]
     assert job("wait", "best")[0] == 1
 

@@ -81,6 +81,7 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
         b"a\xff\nattempt 1\nraftkv job: attempt 2 on m1:\na\xff\nattempt 2\n"
         b"raftkv job: job a is failed: exit code 3 (attempt 2 of 2)\n"
     )
+    assert job(site, "logs", "a", "--follow", "-o", "json")[1].count("\n") == 1, "it begins with the latest attempt"
     assert job(site, "logs", "a", "--attempt", "1", "--tail", "1") == (0, "attempt 1\n", "")
     assert '"text": "a\\\\xff\\nattempt 2\\n"' in job(site, "logs", "a", "-o", "json")[1]
     assert job(site, "logs", "a", "--attempt", "3")[0] == 3

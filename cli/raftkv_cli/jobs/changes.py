@@ -10,6 +10,7 @@ from raftkv.client.recipes.jobs.storage import bulk
 from raftkv.errors import JobNotFound, JobState
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.habits import OTHER_QUEUE
 from raftkv_cli.jobs.options import (
     FILTERS,
     ID,
@@ -61,7 +62,8 @@ def change_each(call: Call, action: str) -> int:
             try:
                 job: Job | None = getattr(jobs, action)(job_id)
             except (JobNotFound, JobState) as error:
-                write_message("job", f"{error.code}: {error.message}")
+                hint = OTHER_QUEUE if isinstance(error, JobNotFound) and "--queue" not in call.options else ""
+                write_message("job", f"{error.code}: {error.message}{hint}")
                 code = code or exit_codes.exit_code_of(error, writes=True)
                 continue
             documents.append({"id": job_id, "ok": True} if job is None else asdict(job))
@@ -89,13 +91,12 @@ def change_chosen(call: Call, action: bulk.Action) -> int:
 
 
 def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
-    """Of a sweep whose name several people have used, changes only the caller's jobs. Raises Failed if it has none."""
+    """Changes only the caller's jobs of a sweep that has jobs of others. Raises Failed if the caller has none."""
     given, me, name = filters(call), own_name(call), call.text("--sweep")
     people = {submitted_by(job) for job in jobs.scan(labels=given["labels"])} - {""}
     others, for_all = ", ".join(sorted(people - {me})), f"--label sweep={name} in place of --sweep takes all its jobs"
-    if len(people) < 2:
-        if others:
-            write_message("job", f"the jobs of sweep {name!r} are those of {others}")
+    # Starting the jobs of one other person destroys nothing, and scripts of operators do it.
+    if not others or (len(people) == 1 and action in ("retry", "unblock")):
         return jobs.change_all(action, **given)
     if me not in people:
         raise Failed(f"sweep {name!r} has jobs of {others}, and none of yours: nothing was changed; {for_all}")
@@ -123,7 +124,7 @@ def pause(call: Call) -> None:
 def change_action(summary: str, description: str, *examples: tuple[str, str]) -> Action:
     chosen = (
         "In place of ids, options choose all jobs to which this applies; their ids are printed, and the exit code is 3 "
-        "if there is none. If several people have used the name of a --sweep, only your own jobs are changed."
+        "if there is none. With --sweep, the jobs of other people are not cancelled or removed."
     )
     ids = ID._replace(help="ids of the jobs", required=False, repeats=True)
     return Action(change, summary, (ids,), (QUEUE, *FILTERS, WORKER), f"{description} {chosen}", examples)

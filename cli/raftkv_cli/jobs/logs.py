@@ -210,7 +210,7 @@ def follow(call: Call, reader: Reader) -> Job:
             if reader.log:
                 write_message("job", f"attempt {log['attempt']} on {log['machine']}:")
             reader.open(log)
-            is_reported = False
+            done_token, is_reported = token_of(log["path"]) - 1, False
         # This is asked first, so that the read after the command's end gets all its output.
         is_live = patiently(lambda: run(is_written(reader.table, job_id, reader.log)))
         problem = patiently(partial(reader.print_new, waits=is_live))

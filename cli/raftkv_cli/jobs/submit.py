@@ -138,9 +138,12 @@ def submit(call: Call) -> None:
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
         if name and (existing := error.details.get("existing")):
+            advice = "use the same options or another name for the sweep, or cancel and remove its jobs first"
+            if other := somebody_else(call, jobs.show(existing)):
+                advice = f"it is a job of {other}, so use another name for your sweep"
             raise InvalidRequest(
                 f"the line {shortened(payloads[ids.index(existing)])!r} is in the sweep with other options, as job "
-                f"{existing}: use the same options or another name for the sweep, or cancel and remove its jobs first"
+                f"{existing}: {advice}"
             ) from None
         if error.may_have_happened and not (job_id or name) and len(new) > 1:
             write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
@@ -158,8 +161,17 @@ def submit(call: Call) -> None:
         write_json([asdict(job) for job in found] if call.flag("--lines") or name else asdict(found[0]))
     if name:
         warn_of_shared_sweep(call, jobs, found)
+    elif job_id and (foreign := next((job for job in found if somebody_else(call, job)), None)):
+        write_message(
+            "job", f"warning: job {foreign.id} is one of {submitted_by(foreign)}: for your own, use another --id"
+        )
     if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
         warn_if_unrunnable(call, waiting)
+
+
+def somebody_else(call: Call, job: Job) -> str:
+    """Who has submitted the job, or "" if that is the caller or unknown."""
+    return "" if submitted_by(job) == own_name(call) else submitted_by(job)
 
 
 def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:

@@ -128,10 +128,19 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
     assert states() == {"speech": "cancelled", "vision": "cancelled"}
 
 
-def test_the_sweep_of_one_person_can_be_cancelled_by_another(as_user, cluster):
+def test_the_sweep_of_a_colleague_is_not_ended_by_its_name_but_can_be_retried(as_user, cluster):
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
-    code, _, said = as_user("root", "cancel", "--sweep", "lr")
-    assert (code, "are those of ann" in said) == (0, True)
+    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr
+    assert "it is a job of ann" in as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n").stderr
+    steps = [("bob", "cancel"), ("ann", "cancel"), ("bob", "remove"), ("bob", "retry")]
+    assert [as_user(who, action, "--sweep", "lr").code for who, action in steps] == [1, 0, 1, 0]
+
+
+def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
+    assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
+    assert "job a is one of ann" in as_user("bob", "submit", "x", "--id", "a").stderr
+    assert "did you mean --resources gpu=1?" in as_user("bob", "submit", "x", "--gpus", "1").stderr
+    assert "name that with --queue" in as_user("bob", "logs", "b").stderr
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,9 @@ async def fetch_piece(
                 if not is_present:
                     raise LogUnavailable(f"{machine} is down, or its worker has stopped")
             if deadline.has_passed:
-                raise LogUnavailable(f"{machine} does not answer: it has just failed, or has raftkv 0.4.0")
+                raise LogUnavailable(
+                    f"{machine} does not answer: it has just failed, or its worker is too old to send logs"
+                )
             await pause(kv, pause_s)
             pause_s = min(2 * pause_s, POLL_S_MAX)
     except PermissionDenied:
