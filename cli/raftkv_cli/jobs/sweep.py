@@ -44,6 +44,10 @@ def refuse_table(path: str, lines: Sequence[str]) -> None:
     """Raises Failed if the lines of a .csv or .tsv file begin with a header, which would become a job."""
     if not path.lower().endswith((".csv", ".tsv")):
         return
+    if re.fullmatch("sep=.?", lines[0]) and len(lines) > 1:  # a line for Excel, before the header
+        lines, skipped = lines[1:], 2
+    else:
+        skipped = 1
     separator = max(",;\t", key=lines[0].count)
     names = [cell.strip(' "') for cell in lines[0].split(separator)]
     word = lines[0].split(" ")[0]
@@ -60,7 +64,7 @@ def refuse_table(path: str, lines: Sequence[str]) -> None:
     field = "\\t" if separator == "\t" else separator
     raise Failed(
         f"{path} is a table with a header, but each line of a sweep is a command. Make commands of it, as with: "
-        f"awk -F'{field}' 'NR > 1 {{print \"python train.py \" {options}}}' {shlex.quote(path)} "
+        f"awk -F'{field}' 'NR > {skipped} {{print \"python train.py \" {options}}}' {shlex.quote(path)} "
         "| raftkv job submit --sweep NAME"
     )
 

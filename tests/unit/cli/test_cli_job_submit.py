@@ -149,6 +149,7 @@ def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, clus
         ("runs.csv", b"\xef\xbb\xbflr,batch size\r\n0.1,32\r\n", "python train.py --lr 0.1 --batch-size 32"),
         ("my runs.TSV", b"lr\tseed\n0.1\t7\n", "python train.py --lr 0.1 --seed 7"),
         ("runs.csv", b'"lr";"seed"\n0,1;7\n', "python train.py --lr 0,1 --seed 7"),
+        ("runs.csv", b"sep=,\nlr,seed\n0.1,7\n", "python train.py --lr 0.1 --seed 7"),
         ("runs.csv", b",lr\n0,0.1\n", "python train.py --lr 0.1"),
         ("runs.csv", b"lr\n0.1\n", "python train.py --lr 0.1"),
     ],
