@@ -85,6 +85,9 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
     assert job(site, "logs", "a", "--attempt", "1", "--tail", "1") == (0, "attempt 1\n", "")
     assert '"text": "a\\\\xff\\nattempt 2\\n"' in job(site, "logs", "a", "-o", "json")[1]
     assert job(site, "logs", "a", "--attempt", "3")[0] == 3
+    site.jobs.retry("a")
+    site.ended("a")
+    assert job(site, "logs", "a", "--attempt", "1", "-o", "json")[1].count("attempt 1") == 2
     worker.send(signal.SIGTERM)
     worker.wait_exit(60)
     code, kept, said = job(site, "logs", "a", "--tail", "1")
@@ -95,7 +98,8 @@ def test_ranks_and_files_that_the_reader_has(site):
     workers = [site.worker(name=name, gpus=0) for name in ("m1", "m2")]
     line = "echo rank $RAFTKV_JOB_RANK; touch $RAFTKV_JOB_RANK; [ $RAFTKV_JOB_RANK = 0 ] && exec sleep 600; "
     site.ended(site.submit(line + "until [ -e 0 ]; do sleep 0.05; done; exit 1", job_id="a", workers=2, attempts=1))
-    assert job(site, "logs", "a", "--follow")[:2] == (1, "rank 0\n")
+    code, output, said = job(site, "logs", "a", "--follow")
+    assert (code, output, "--rank 1 shows its output" in said) == (1, "rank 0\n", True)
     for worker in workers:
         worker.kill()
     assert job(site, "logs", "a")[:2] == (0, "rank 1\n"), "the rank that has failed"

@@ -22,7 +22,9 @@ from raftkv_cli.jobs.options import (
     own_name,
     pairs,
     queue_of,
+    run_again,
     show_state,
+    somebody_else,
     submitted_by,
 )
 from raftkv_cli.output import readable, write_json, write_line, write_message
@@ -51,7 +53,14 @@ def change(call: Call) -> int:
         call.show_ok()
     else:
         show_state(call, job)
+        say_whose(call, job)
     return exit_codes.OK
+
+
+def say_whose(call: Call, job: Job) -> None:
+    """An id is changed whoever has submitted it, but one that was chosen by hand can be that of a colleague."""
+    if job.state == "cancelled" and (other := somebody_else(call, job)):
+        write_message("job", f"job {job.id} is one of {other}; {run_again(call, job.id)}")
 
 
 def change_each(call: Call, action: str) -> int:
@@ -69,6 +78,8 @@ def change_each(call: Call, action: str) -> int:
             documents.append({"id": job_id, "ok": True} if job is None else asdict(job))
             if call.output != "json":
                 write_line(f"{job_id} {'removed' if job is None else job.state}")
+            if job is not None:
+                say_whose(call, job)
     finally:  # also in an outage, a script has to know which jobs were changed
         if call.output == "json":
             write_json(documents)

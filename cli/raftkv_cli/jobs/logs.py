@@ -17,7 +17,7 @@ from raftkv.client.recipes.jobs.model.job import Job, run_id
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.common.limits import KIB, MIB
 from raftkv.common.printable import printable
-from raftkv.errors import KeyNotFound, RaftKVError
+from raftkv.errors import JobNotFound, KeyNotFound, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -49,14 +49,27 @@ class Reader:
         self.table = JobTable(blocking(call.client), prefix_of(queue_of(call)))
         self.log: Log = {}
         self.is_local = True
+        self._is_in_line = False
+        self._has_skipped = False
         self._is_json = call.output == "json"
         self._wanted = Wanted(lines=call.options.get("--tail"))
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
         self._allowed_bytes, self._allowed_at = float(FETCHED_BYTES_MAX), time.monotonic()
 
     def open(self, log: Log) -> None:
-        """Turns to another file. --tail concerns only the first one."""
-        self.log, self._wanted = log, Wanted() if self.log else self._wanted
+        """Turns to another file. --tail concerns only the first one, and the later ones get a heading."""
+        if self.log:
+            self.say(f"attempt {log['attempt']} on {log['machine']}:")
+            self._wanted = Wanted()
+        self.log = log
+
+    def say(self, text: str = "") -> None:
+        """Writes a message on a line of its own, although the output may have stopped within one."""
+        if self._is_in_line and not self._is_json:
+            self._is_in_line = False
+            print(file=sys.stderr)
+        if text:
+            write_message("job", text)
 
     def print_new(self, *, waits: bool = False) -> str:
         """Prints what the file has now beyond the last call. Returns why that was not possible, or "".
@@ -79,12 +92,12 @@ class Reader:
         try:
             first = piece = get(self._wanted, is_first=True)
             if piece.skipped_bytes:
-                write_message(
-                    "job",
-                    f"up to {piece.skipped_bytes} bytes are left out here, because at most {FETCHED_BYTES_MAX // MIB} "
-                    f"MiB and {FETCHED_BYTES_PER_S // KIB} KiB/s of a log go through the cluster: the file is "
-                    f"{place_of(self.log)}",
+                why = (
+                    f", because at most {FETCHED_BYTES_MAX // MIB} MiB and {FETCHED_BYTES_PER_S // KIB} KiB/s of a log "
+                    f"go through the cluster: the file is {place_of(self.log)}"
                 )
+                self.say(f"up to {piece.skipped_bytes} bytes are left out here" + ("" if self._has_skipped else why))
+                self._has_skipped = True
             while True:
                 self._print(piece.data)
                 self._wanted = Wanted(piece.end)
@@ -100,7 +113,7 @@ class Reader:
         if self._wanted.lines is not None:
             kept = kept[max(len(kept) - self._wanted.lines, 0) :]
         instead = "these are its last lines, which the job has kept" if kept else "the job has kept none of its lines"
-        write_message("job", f"cannot get {place_of(self.log)}: {problem}; {instead}")
+        self.say(f"cannot get {place_of(self.log)}: {problem}; {instead}")
         if kept:
             self._print("".join(kept).removesuffix("\n").encode() + b"\n")
 
@@ -115,6 +128,7 @@ class Reader:
     def _print(self, data: bytes) -> None:
         if not data:
             return
+        self._is_in_line = not data.endswith(b"\n")
         if self._is_json:
             about = {name: self.log[name] for name in ("attempt", "rank", "machine", "path")}
             write_json(about | {"text": self._decoder.decode(data)})
@@ -139,34 +153,52 @@ def chosen_logs(call: Call, job: Job, default_rank: int = 0) -> list[Log]:
     return sorted(found, key=lambda log: token_of(log["path"]))
 
 
-def logs(call: Call) -> int | None:
-    job = jobs_of(call).show(call.arguments["ID"])
+def failed_rank(job: Job, attempt: int) -> int | None:
+    """The rank whose failure has ended an attempt, if that is known. The ranks that it has stopped keep no lines."""
+    return next((log["rank"] for log in job.logs[::-1] if log["attempt"] == attempt and "last_lines" in log), None)
+
+
+def logs(call: Call) -> int:
+    job, reader = jobs_of(call).show(call.arguments["ID"]), Reader(call)
     if job.is_recurring:
         latest = f"the latest is {run_id(job)}" if job.runs else "it has had none yet"
         raise Failed(f"job {job.id} is recurring, so only its runs have output: {latest}")
     if call.number("--rank") >= job.workers:
         raise Failed(f"job {job.id} has no rank {call.number('--rank')}: its ranks are 0 to {job.workers - 1}")
-    if call.flag("--follow"):
-        call.opened.enter_context(warnings_on_stderr(call.verb))
+    if not call.flag("--follow"):
+        return print_once(call, reader, job)
+    call.opened.enter_context(warnings_on_stderr(call.verb))
+    try:
         with while_output_is_read():
-            check_succeeded(follow(call, Reader(call)))
-        return None
-    # The entry of a rank is written again at its failure, so the last one with lines shows why the attempt has failed.
+            job = follow(call, reader)
+    except JobNotFound:
+        reader.say()
+        raise Failed(f"job {job.id} was removed") from None
+    if job.state == "failed" and (rank := failed_rank(job, job.attempt)) not in (None, call.number("--rank")):
+        reader.say(f"rank {rank} has failed: --rank {rank} shows its output")
+    if job.state != "succeeded":
+        reader.say()
+    check_succeeded(job)
+    return exit_codes.OK
+
+
+def print_once(call: Call, reader: Reader, job: Job) -> int:
+    """Prints the latest log, or all logs of --attempt: its number is used again after a stopped worker or a retry."""
     attempt = call.number("--attempt", job.logs[-1]["attempt"] if job.logs else 0)
-    failed = [log["rank"] for log in job.logs[-job.workers :] if log["attempt"] == attempt and "last_lines" in log]
-    found = chosen_logs(call, job, failed[-1] if failed else 0)
+    found = chosen_logs(call, job, 0 if job.state in ("running", "succeeded") else failed_rank(job, attempt) or 0)
     if not found:
         raise KeyNotFound(why_no_log(call, job))
     if job.workers > 1 and "--rank" not in call.options:
-        write_message("job", f"this is rank {found[-1]['rank']} of {job.workers} machines; --rank shows another")
-    reader = Reader(call)
-    reader.open(found[-1])
-    if problem := reader.print_new():
-        reader.print_kept(problem)
-        return exit_codes.FAILED
-    if "problem" in found[-1]:
-        write_message("job", f"output is missing in the file: {found[-1]['problem']}")
-    return None
+        reader.say(f"this is rank {found[-1]['rank']} of {job.workers} machines; --rank shows another")
+    code = exit_codes.OK
+    for log in found if "--attempt" in call.options else found[-1:]:
+        reader.open(log)
+        if problem := reader.print_new():
+            reader.print_kept(problem)
+            code = exit_codes.FAILED
+        elif "problem" in log:
+            reader.say(f"output is missing in the file: {log['problem']}")
+    return code
 
 
 def why_no_log(call: Call, job: Job) -> str:
@@ -201,14 +233,12 @@ def follow(call: Call, reader: Reader) -> Job:
                     write_message("job", why_no_log(call, job))
                 return job
             if quiet.has_passed and not is_explained and (why := patiently(partial(jobs.explain, job_id))):
-                write_message("job", f"job {job_id} waits: {why}")
+                reader.say(f"job {job_id} waits: {why}")
                 is_explained = True
             time.sleep(LOCAL_ROUND_S)
             continue
         log = left[0 if reader.log else -1]
         if log["path"] != reader.log.get("path"):
-            if reader.log:
-                write_message("job", f"attempt {log['attempt']} on {log['machine']}:")
             reader.open(log)
             done_token, is_reported = token_of(log["path"]) - 1, False
         # This is asked first, so that the read after the command's end gets all its output.
@@ -222,7 +252,7 @@ def follow(call: Call, reader: Reader) -> Job:
             done_token, quiet, is_explained = token_of(log["path"]), Deadline(QUIET_S), False
             continue
         if problem and not is_reported:
-            write_message("job", f"cannot get {place_of(log)} for now: {problem}")
+            reader.say(f"cannot get {place_of(log)} for now: {problem}")
         is_reported = bool(problem)
         time.sleep(5 * ROUND_S if problem else LOCAL_ROUND_S if reader.is_local else this_round.remaining_s)
 
@@ -235,7 +265,12 @@ LOGS = Action(
         QUEUE,
         Option("--follow", "go on until the job has ended, also through further attempts", short="-f"),
         Option("--tail", "print only so many lines at the end", "LINES", convert=integer_at_least(0, 10**9)),
-        Option("--attempt", "which attempt, from 1 (default: the latest)", "NUMBER", convert=integer_at_least(1)),
+        Option(
+            "--attempt",
+            "which attempt, from 1; after a stop or a retry, all logs with that number (default: the latest log)",
+            "NUMBER",
+            convert=integer_at_least(1),
+        ),
         Option(
             "--rank",
             "which machine of a job for several, from 0 (default 0; without --follow, the one that has failed)",

@@ -167,6 +167,11 @@ def submitted_by(job: Job) -> str:
     return job.submitter or (str(job.history[0].get("account", "")) if job.history else "")
 
 
+def somebody_else(call: Call, job: Job) -> str:
+    """Who has submitted the job, or "" if that is the caller or unknown."""
+    return "" if submitted_by(job) == own_name(call) else submitted_by(job)
+
+
 FILTERS = (
     Option("--state", f"all jobs in this state: {', '.join(STATES)}", "STATE", convert=OneOf(*STATES)),
     LABEL,

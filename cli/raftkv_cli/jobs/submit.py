@@ -29,6 +29,7 @@ from raftkv_cli.jobs.options import (
     resources,
     run_again,
     short_name,
+    somebody_else,
     submitted_by,
     text_of,
 )
@@ -167,11 +168,6 @@ def submit(call: Call) -> None:
         )
     if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
         warn_if_unrunnable(call, waiting)
-
-
-def somebody_else(call: Call, job: Job) -> str:
-    """Who has submitted the job, or "" if that is the caller or unknown."""
-    return "" if submitted_by(job) == own_name(call) else submitted_by(job)
 
 
 def warn_of_shared_sweep(call: Call, jobs: Jobs, submitted: Sequence[Job]) -> None:

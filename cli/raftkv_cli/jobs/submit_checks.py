@@ -78,8 +78,10 @@ def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
 def corrected(name: str, amount: Any, offered: Sequence[Resources]) -> dict[str, Any]:
     """What one resource of a job probably means, in the names and values that the workers have."""
     names = {each for has in offered for each in has} - RUNS_COMMANDS.keys()
-    if name not in names:
-        name = next((each for each in sorted(names) if each[:3] == name[:3].lower() == "mem"), closest(name, names))
+    if name not in names:  # the cutoff keeps gpu and cpu apart
+        name = next(
+            (each for each in sorted(names) if each[:3] == name[:3].lower() == "mem"), closest(name, names, 0.75)
+        )
     values = [has[name] for has in offered if name in has]
     if not isinstance(amount, str) or amount in values or not values:
         return {name: amount}

@@ -90,6 +90,11 @@ def test_a_job_that_no_worker_can_run_is_submitted_with_a_warning(cli, with_work
     assert (advice in stderr and stderr.count("\n") == 1) if advice else stderr == ""
 
 
+def test_a_cpu_is_not_suggested_for_a_gpu(cli, with_workers):
+    with_workers({"cpu": 2})
+    assert "the nearest one has cpu=2" in cli("job", "submit", "x", "--resources", "gpu=1").stderr
+
+
 def test_a_job_for_job_work_is_told_that_the_queue_has_only_other_workers(cli, with_workers):
     with_workers({})
     assert "need a worker of `raftkv job work`" in cli("job", "submit", "x", "--here", "--id", "a").stderr
@@ -140,6 +145,7 @@ def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, clus
     assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
     assert "job a is one of ann" in as_user("bob", "submit", "x", "--id", "a").stderr
     assert "did you mean --resources gpu=1?" in as_user("bob", "submit", "x", "--gpus", "1").stderr
+    assert "job a is one of ann; `raftkv job retry a`" in as_user("bob", "cancel", "a").stderr
     assert "name that with --queue" in as_user("bob", "logs", "b").stderr
 
 

@@ -66,8 +66,9 @@ async def fetch_piece(
         await kv.put(keys.request(machine, lease), request, lease=lease)
         deadline, pause_s, is_present = Deadline(ANSWER_S + hold_s), POLL_S_MIN, False
         while (answer := await kv.get_kv(keys.answer(lease))) is None:
-            # Most answers come before this check, which reads the records of all machines.
-            if pause_s == POLL_S_MAX and not is_present:
+            # Most answers come before this check, which reads the records of all machines. A worker that stops has no
+            # record, but still sends what its jobs print until they end.
+            if pause_s == POLL_S_MAX and not (is_present or waits):
                 is_present = any(one.machine == machine for one in (await read_machines(kv, prefix)).values())
                 if not is_present:
                     raise LogUnavailable(f"{machine} is down, or its worker has stopped")
