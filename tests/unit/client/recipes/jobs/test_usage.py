@@ -206,7 +206,7 @@ async def test_an_outage_that_delays_the_log_of_a_failed_command_is_not_work(kv,
     jobs = kv.jobs("jobs", ttl=300, resources=HAS)
     await jobs.submit("x", job_id="a", resources={"gpu": 2})
     setup = Setup("m", "m:1", str(tmp_path), tmp_path, {}, 1, "", asyncio.Event(), print)
-    started = SimpleNamespace(queue="jobs", claim=await jobs.claim(0), validities=lambda: [(300, 300)])
+    started = SimpleNamespace(queue="jobs", devices=[], claim=await jobs.claim(0), validities=lambda: [(300, 300)])
     attempt = Attempt(setup, started)
     attempt._supervised = run_command
     await attempt.run()
