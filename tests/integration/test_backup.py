@@ -271,7 +271,7 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
     (full / "something").touch()
     for done, code, text in (
         (again, 2, "exists already"),
-        (snapshot("save", str(file), "--without-users"), 2, "is an option of `snapshot restore`"),
+        (snapshot("save", str(file), "--without-users"), 2, "not an option of save, but of restore"),
         (snapshot("save", ""), 2, "FILE is empty"),
         (both, 2, "--stale and --keep exclude each other"),
         (nobody, 4, "connection refused"),
