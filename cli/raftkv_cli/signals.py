@@ -106,6 +106,22 @@ def signals_as_exceptions() -> Iterator[None]:
         sys.unraisablehook = hook_before
 
 
+def start_thread(function: Callable[[], None]) -> None:
+    """Starts a daemon thread without importing `threading`, and returns once it runs. Raises RuntimeError.
+
+    On a busy machine, a short verb can end before a new thread is scheduled. Python 3.11.2 then crashes with SIGSEGV.
+    """
+    has_started = _thread.allocate_lock()
+    has_started.acquire()
+
+    def run() -> None:
+        has_started.release()
+        function()
+
+    _thread.start_new_thread(run, ())
+    has_started.acquire()
+
+
 def send_again(number: int) -> None:
     """Sends a signal to this thread after a short delay, in which the caller can return."""
     caller = _thread.get_ident()
@@ -117,7 +133,7 @@ def send_again(number: int) -> None:
         else:
             _thread.interrupt_main(signal.Signals(number))
 
-    _thread.start_new_thread(send, ())
+    _thread.start_new_thread(send, ())  # waiting for its start would use up the delay
 
 
 INTERRUPT_SECONDS = 0.05, 0.5
@@ -152,7 +168,7 @@ def timely_signal_handling() -> Iterator[None]:
     handler_before = signal.signal(signal.SIGURG, ignore_signal)
     try:
         try:
-            _thread.start_new_thread(interrupt, ())
+            start_thread(interrupt)
         except RuntimeError:
             pass  # no thread can be started; the signal itself nearly always interrupts the wait
         yield
@@ -198,7 +214,7 @@ def while_output_is_read() -> Iterator[None]:
             raise ReaderGone
 
     before = signal.signal(signal.SIGPIPE, stop)
-    _thread.start_new_thread(wait, ())
+    start_thread(wait)
     try:
         yield
     finally:

@@ -281,7 +281,7 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
         (snapshot("restore", str(flipped), "--data-dir", str(tmp_path / "d"), "--name", "x"), 1, "is damaged"),
         (snapshot("restore", str(file), "--data-dir", str(full), "--name", "x"), 2, "is not empty"),
         (snapshot("restore", str(file), "--name", "x"), 2, "needs --data-dir"),
-        (snapshot("sav", "x"), 2, "not one of save, status, restore"),
+        (snapshot("sav", "x"), 2, "did you mean save?: save, status, restore"),
     ):
         assert done.returncode == code, (text, done.stderr)
         assert text in done.stderr
