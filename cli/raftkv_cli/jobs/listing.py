@@ -69,27 +69,28 @@ def list_(call: Call) -> None:
 def list_active(call: Call) -> None:
     """Lists the jobs that have not ended: the running ones first, and then the others in the order of their queues."""
     chosen, limit, now = filters(call), call.number("--limit"), time()
+    owner = chosen["owner"]
     states = [state for state in ACTIVE_STATES if chosen["state"] in (None, state)]
     if not states:
         raise UsageError(f"--active lists no job that is {chosen['state']}")
     found: list[tuple[str, Job, str]] = []
     for queue in active_queues(call):
         jobs = call.client.jobs(queue)
-        listed = (
-            jobs.list(state=state, labels=chosen["labels"], owner=chosen["owner"], limit=limit) for state in states
-        )
-        active = {job.id: job for each in listed for job in each}  # a job can change its state between two reads
+        # --owner is compared here, because the column also shows local accounts, which the queue's filter ignores.
+        listed = (jobs.list(state=state, labels=chosen["labels"], limit=0 if owner else limit) for state in states)
+        # A job can change its state between two reads, so it can be listed twice.
+        active = {job.id: job for each in listed for job in each if owner in (None, shown_owner(job))}
         reasons = run(short_reasons(jobs._async._table, [job for job in active.values() if job.state == QUEUED]))
         found += [(readable(queue), job, reasons.get(job.id) or situation(job)) for job in active.values()]
     found.sort(key=lambda one: (ACTIVE_STATES.index(one[1].state), one[0], -one[1].priority, one[1].order))
     found = found[: limit or None]
     documents = (
-        asdict(job) | {"queue": queue, "owner": job.owner or submitted_by(job), "since": since(job), "why": why}
+        asdict(job) | {"queue": queue, "owner": shown_owner(job), "since": since(job), "why": why}
         for queue, job, why in found
     )
     rows = (
         (
-            *(queue, job.id, job.state, job.owner or submitted_by(job), elapsed(now - since(job))),
+            *(queue, job.id, job.state, shown_owner(job), elapsed(now - since(job))),
             *(",".join(dict.fromkeys(map(machine_of, job.owners))), needs_of(job), why, shortened(job.payload)),
         )
         for queue, job, why in found
@@ -107,6 +108,10 @@ def active_queues(call: Call) -> Sequence[bytes]:
             return [prefix[:-1] for prefix in run(machines_by_queue(blocking(call.client)))]
         write_message("job", "this login cannot search for queues, so only the default one is listed")
     return [queue_of(call)]
+
+
+def shown_owner(job: Job) -> str:
+    return job.owner or submitted_by(job)
 
 
 def since(job: Job) -> float:

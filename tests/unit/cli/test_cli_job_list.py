@@ -34,6 +34,9 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluste
     with cluster.kv.jobs("a", worker="m1:7", resources={"gpu": 8}) as jobs, jobs.claim(0):
         rows = rows_of(cli("job", "list", "--active").stdout)
         documents = cli("job", "list", "--active", "--queue", "a", "--limit", "2", "-o", "json").document
+    for owner, ids in {"ann": ["large", "later"], "vision": ["next"], "bob": []}.items():
+        listed = cli("job", "list", "--active", "--state", "queued", "--owner", owner, "--limit", "2", "-o", "json")
+        assert [one["id"] for one in listed.document] == ids
     assert all(re.fullmatch(r"0:\d\d", row.pop("time")) for row in rows)
     assert [[*row.values()] for row in rows] == [
         ["a", "runs", "running", "ann", "m1", "gpu=1", "", "train"],
