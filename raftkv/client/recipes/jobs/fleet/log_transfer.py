@@ -29,7 +29,7 @@ from raftkv.client.recipes.jobs.storage.keys import LogKeys
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import ModRevision, Put
-from raftkv.errors import NoSpace, PermissionDenied, RaftKVError
+from raftkv.errors import NoSpace, PermissionDenied, RaftKVError, TooManyLeases
 
 ANSWER_S: Final = 5.0
 """How long a reader waits for a worker."""
@@ -61,8 +61,9 @@ async def fetch_piece(
     """
     keys, machine, hold_s = LogKeys(prefix), log["machine"], HOLD_S_MAX if waits else 0.0
     request = json.dumps({"name": log["path"].rpartition("/")[2], "waits": waits, **wanted._asdict()})
-    lease = (await kv.lease_grant(LEASE_S)).id
+    lease = 0
     try:
+        lease = (await kv.lease_grant(LEASE_S)).id
         await kv.put(keys.request(machine, lease), request, lease=lease)
         deadline, pause_s, is_present = Deadline(ANSWER_S + hold_s), POLL_S_MIN, False
         while (answer := await kv.get_kv(keys.answer(lease))) is None:
@@ -80,11 +81,12 @@ async def fetch_piece(
             pause_s = min(2 * pause_s, POLL_S_MAX)
     except PermissionDenied:
         raise LogUnavailable(f"asking {machine} for it needs the right to write the queue") from None
-    except NoSpace:
+    except (NoSpace, TooManyLeases):
         raise LogUnavailable(f"the cluster is too full to carry it from {machine}") from None
     finally:
         with suppress(RaftKVError):  # the lease then expires
-            await kv.lease_revoke(lease)
+            if lease:
+                await kv.lease_revoke(lease)
     return _unpack_answer(machine, answer.value)
 
 

@@ -11,6 +11,8 @@ from raftkv.client.recipes.jobs.fleet.log_files import Wanted, read_piece
 from raftkv.client.recipes.jobs.fleet.log_transfer import LogServer, LogUnavailable, fetch_piece
 from raftkv.client.recipes.jobs.storage.keys import LogKeys
 from raftkv.testing import Cluster
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
 
 NAME = "a.1.7.log"
 
@@ -91,3 +93,13 @@ async def test_a_worker_serves_nothing_but_the_logs_of_the_queue(served, tmp_pat
 async def test_a_machine_without_a_worker_is_said_to_be_down(served):
     with pytest.raises(LogUnavailable, match="other is down"):
         await fetch_piece(served[0], b"q/", {"machine": "other", "path": NAME}, Wanted())
+
+
+async def test_a_full_cluster_is_named_as_the_reason():
+    cluster = Cluster(upkeep=False)
+    try:
+        cluster.answer([ALARM, 0, 1, NOSPACE, True])
+        with pytest.raises(LogUnavailable, match="the cluster is too full"):
+            await fetch_piece(cluster.connect(), b"q/", {"machine": "m", "path": NAME}, Wanted())
+    finally:
+        cluster.close()
