@@ -88,6 +88,7 @@ def test_a_job_is_followed_through_its_attempts_and_then_has_only_its_kept_lines
     site.jobs.retry("a")
     site.ended("a")
     assert job(site, "logs", "a", "--attempt", "1", "-o", "json")[1].count("attempt 1") == 2
+    assert job(site, "logs", "a", "--attempt", "1", "--tail", "1")[:2] == (0, "attempt 1\n" * 2)
     worker.send(signal.SIGTERM)
     worker.wait_exit(60)
     code, kept, said = job(site, "logs", "a", "--tail", "1")

@@ -10,14 +10,14 @@ from typing import Any, Callable, Final, Mapping, TypeAlias, TypeVar
 
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
-from raftkv.client.recipes.base.outages import pause_or_raise
+from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.log_files import Piece, Wanted, read_piece, token_of
 from raftkv.client.recipes.jobs.model.job import Job, run_id
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.common.limits import KIB, MIB
 from raftkv.common.printable import printable
-from raftkv.errors import JobNotFound, KeyNotFound, RaftKVError
+from raftkv.errors import JobNotFound, KeyNotFound
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -29,8 +29,12 @@ from raftkv_cli.spec import Action, Failed, Option, integer_at_least
 FETCHED_BYTES_MAX: Final = 8 * MIB
 FETCHED_BYTES_PER_S: Final = 32 * KIB
 """One command fetches FETCHED_BYTES_MAX, and with --follow so much more, because pieces stay in the history."""
-ROUND_S: Final = 1.0
-LOCAL_ROUND_S: Final = 0.25
+POLL_S: Final = 0.25
+"""How often --follow reads a local file, or a job that is about to start."""
+SLOW_POLL_S: Final = 1.0
+"""How often it asks a worker, which takes several writes, or reads a job that has waited for QUIET_S."""
+RETRY_S: Final = 5.0
+"""How often it asks a worker that has not answered."""
 QUIET_S: Final = 3.0
 """After so long without an attempt, --follow says why the job waits."""
 
@@ -51,23 +55,24 @@ class Reader:
         self.is_local = True
         self._is_in_line = False
         self._has_skipped = False
+        self._no_deadline = Deadline(None)  # shared by all steps, so that an outage is reported once
         self._is_json = call.output == "json"
-        self._wanted = Wanted(lines=call.options.get("--tail"))
+        self._wanted = Wanted()
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
         self._allowed_bytes, self._allowed_at = float(FETCHED_BYTES_MAX), time.monotonic()
 
-    def open(self, log: Log) -> None:
-        """Turns to another file. --tail concerns only the first one, and the later ones get a heading."""
+    def open(self, log: Log, lines: int | None) -> None:
+        """Turns to another file, or to its last `lines` lines. Each file after the first gets a heading."""
         if self.log:
             self.say(f"attempt {log['attempt']} on {log['machine']}:")
-            self._wanted = Wanted()
-        self.log = log
+        self.log, self._wanted = log, Wanted(lines=lines)
 
     def say(self, text: str = "") -> None:
         """Writes a message on a line of its own, although the output may have stopped within one."""
         if self._is_in_line and not self._is_json:
             self._is_in_line = False
-            print(file=sys.stderr)
+            with suppress(OSError):  # as in `write_message`
+                print(file=sys.stderr)
         if text:
             write_message("job", text)
 
@@ -107,8 +112,12 @@ class Reader:
         except LogUnavailable as error:
             return str(error)
 
-    def print_kept(self, problem: str) -> None:
-        """Says why the file cannot be read, and prints the lines that the job has kept of it."""
+    def finish(self, problem: str) -> None:
+        """Says what is missing. After a `problem` of `print_new`, prints the lines that the job has kept."""
+        if not problem:
+            if "problem" in self.log:
+                self.say(f"output is missing in the file: {self.log['problem']}")
+            return
         kept = self.log.get("last_lines", "").splitlines(keepends=True)
         if self._wanted.lines is not None:
             kept = kept[max(len(kept) - self._wanted.lines, 0) :]
@@ -116,6 +125,14 @@ class Reader:
         self.say(f"cannot get {place_of(self.log)}: {problem}; {instead}")
         if kept:
             self._print("".join(kept).removesuffix("\n").encode() + b"\n")
+
+    def retrying(self, step: Callable[[], T]) -> T:
+        """Calls `step`, and repeats it for as long as the cluster is unavailable."""
+
+        async def attempt() -> T:
+            return step()
+
+        return run(through_outages(self.table.kv, self._no_deadline, "the output of the job", attempt))
 
     def _span_bytes(self) -> int:
         now = time.monotonic()
@@ -192,12 +209,10 @@ def print_once(call: Call, reader: Reader, job: Job) -> int:
         reader.say(f"this is rank {found[-1]['rank']} of {job.workers} machines; --rank shows another")
     code = exit_codes.OK
     for log in found if "--attempt" in call.options else found[-1:]:
-        reader.open(log)
-        if problem := reader.print_new():
-            reader.print_kept(problem)
-            code = exit_codes.FAILED
-        elif "problem" in log:
-            reader.say(f"output is missing in the file: {log['problem']}")
+        reader.open(log, call.options.get("--tail"))
+        problem = reader.print_new()
+        reader.finish(problem)
+        code = exit_codes.FAILED if problem else code
     return code
 
 
@@ -212,49 +227,51 @@ def why_no_log(call: Call, job: Job) -> str:
 
 def follow(call: Call, reader: Reader) -> Job:
     """Prints the latest log and all later ones as they grow. Returns the job when it has ended."""
+    while True:
+        job, log = wait_for_log(call, reader)
+        if log is None:
+            if not reader.log and job.has_run:
+                reader.say(why_no_log(call, job))
+            return job
+        reader.open(log, None if reader.log else call.options.get("--tail"))
+        follow_log(call, reader)
+
+
+def wait_for_log(call: Call, reader: Reader) -> tuple[Job, Log | None]:
+    """Returns the job and the log that follows the reader's. The log is None if the job has ended without one."""
+    jobs, job_id = jobs_of(call), call.arguments["ID"]
+    printed_token = token_of(reader.log["path"]) if reader.log else -1
+    quiet, is_explained = Deadline(QUIET_S), False
+    while True:
+        job = reader.retrying(partial(jobs.show, job_id))
+        if later := [log for log in chosen_logs(call, job) if token_of(log["path"]) > printed_token]:
+            return job, later[0 if reader.log else -1]
+        if job.has_ended:
+            return job, None
+        if quiet.has_passed and not is_explained and (why := reader.retrying(partial(jobs.explain, job_id))):
+            reader.say(f"job {job_id} waits: {why}")
+            is_explained = True
+        time.sleep(SLOW_POLL_S if quiet.has_passed else POLL_S)
+
+
+def follow_log(call: Call, reader: Reader) -> None:
+    """Prints the reader's file until its command has ended."""
     from raftkv.client.recipes.jobs.fleet.log_transfer import is_written
 
-    jobs, job_id, deadline = jobs_of(call), call.arguments["ID"], Deadline(None)
-    done_token, quiet, is_explained, is_reported = -1, Deadline(QUIET_S), False, False
-
-    def patiently(step: Callable[[], T]) -> T:
-        while True:
-            try:
-                return step()
-            except RaftKVError as error:
-                run(pause_or_raise(reader.table.kv, deadline, f"job {job_id}", error))
-
-    while True:
-        job, this_round = patiently(partial(jobs.show, job_id)), Deadline(ROUND_S)
-        left = [log for log in chosen_logs(call, job) if token_of(log["path"]) > done_token]
-        if not left:
-            if job.has_ended:
-                if not reader.log and job.has_run:
-                    write_message("job", why_no_log(call, job))
-                return job
-            if quiet.has_passed and not is_explained and (why := patiently(partial(jobs.explain, job_id))):
-                reader.say(f"job {job_id} waits: {why}")
-                is_explained = True
-            time.sleep(LOCAL_ROUND_S)
-            continue
-        log = left[0 if reader.log else -1]
-        if log["path"] != reader.log.get("path"):
-            reader.open(log)
-            done_token, is_reported = token_of(log["path"]) - 1, False
-        # This is asked first, so that the read after the command's end gets all its output.
-        is_live = patiently(lambda: run(is_written(reader.table, job_id, reader.log)))
-        problem = patiently(partial(reader.print_new, waits=is_live))
-        if not is_live:
-            if problem:  # the entry has got its last lines meanwhile
-                entries = patiently(partial(jobs.show, job_id)).logs
-                reader.log = next((each for each in entries if each["path"] == log["path"]), log)
-                reader.print_kept(problem)
-            done_token, quiet, is_explained = token_of(log["path"]), Deadline(QUIET_S), False
-            continue
-        if problem and not is_reported:
-            reader.say(f"cannot get {place_of(log)} for now: {problem}")
-        is_reported = bool(problem)
-        time.sleep(5 * ROUND_S if problem else LOCAL_ROUND_S if reader.is_local else this_round.remaining_s)
+    job_id, problem = call.arguments["ID"], ""
+    while reader.retrying(lambda: run(is_written(reader.table, job_id, reader.log))):
+        next_request, problem_before = Deadline(SLOW_POLL_S), problem
+        if problem := reader.retrying(partial(reader.print_new, waits=True)):
+            if not problem_before:
+                reader.say(f"cannot get {place_of(reader.log)} for now: {problem}")
+            time.sleep(RETRY_S)
+        else:
+            time.sleep(POLL_S if reader.is_local else next_request.remaining_s)
+    # The command has ended, so this read gets the rest, and the job's entry has its last lines.
+    problem = reader.retrying(reader.print_new)
+    entries = reader.retrying(partial(jobs_of(call).show, job_id)).logs
+    reader.log = next((each for each in entries if each["path"] == reader.log["path"]), reader.log)
+    reader.finish(problem)
 
 
 LOGS = Action(
