@@ -3,7 +3,7 @@
 Commands that mean the same are accepted. For the others, the error names the command to use.
 """
 
-from typing import Sequence
+from typing import Container, Sequence
 
 VERB_ALIASES: dict[tuple[str, ...], str] = {
     ("delete",): "del",
@@ -99,4 +99,9 @@ SUBMIT_ADVICE = {
     **dict.fromkeys(("--chdir", "--cwd"), "--directory"),
 }
 """What `job submit` has in place of options of sbatch and hq."""
-OTHER_QUEUE = "; if it is in another queue, name that with --queue"
+
+
+def queue_advice(message: str, options: Container[str]) -> str:
+    """Continues the message that a job does not exist. In Slurm, an id is unique across all queues."""
+    is_unknown_id = message.startswith("there is no job ")
+    return "; if it is in another queue, name that with --queue" if is_unknown_id and "--queue" not in options else ""

@@ -237,10 +237,10 @@ def print_refusal(name: str, error: RaftKVError, writes: bool, call: Call | None
             "; if the cluster is just starting, try again or set a longer --timeout; "
             "otherwise `raftkv doctor` says what is missing"
         )
-    elif error.message.startswith("there is no job ") and call is not None and "--queue" not in call.options:
-        from raftkv_cli.habits import OTHER_QUEUE
+    elif error.code == "job_not_found" and call is not None:
+        from raftkv_cli.habits import queue_advice
 
-        text += OTHER_QUEUE
+        text += queue_advice(error.message, call.options)
     elif error.code == "not_acquired" and call is not None and code == exit_codes.NOT_DONE:
         code = call.number("--conflict-exit-code", code)
     return print_error(name, text, code)

@@ -116,6 +116,13 @@ def coloured(text: str, style: str) -> str:
     return f"\x1b[{style}m{word}\x1b[0m{text[len(word) :]}"
 
 
+def without_colours(text: str) -> str:
+    """Removes the ANSI sequences for colours and cursor movements from a program's output."""
+    import re
+
+    return re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", text)
+
+
 def column_width(column: Sequence[str]) -> int:
     return max(map(display_width, column))
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv_cli.job_work.supervisor import Ending
+from raftkv_cli.output import without_colours
 
 LINES_MAX: Final = 20
 LINE_LETTERS_MAX: Final = 500
@@ -15,7 +16,6 @@ SHELL_EXIT_CODES: Final = {126: "a command is not executable", NOT_FOUND: "a com
 MISSING_LINES: Final = 3
 """A missing file counts as the cause of a failure only in this many lines at the end of the output."""
 
-_COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _GPU_MEMORY: Final = re.compile(
     r"(CUDA|HIP)( error:)? out of memory|CUDA_ERROR_OUT_OF_MEMORY|CUBLAS_STATUS_ALLOC_FAILED|RESOURCE_EXHAUSTED: Out of"
 )
@@ -60,5 +60,5 @@ def advice_on_missing_file(ending: Ending, job: Job, machine: str, own_directory
 
 def last_lines(tail: str) -> str:
     """Returns the last lines of the output without colours. A progress bar is reduced to its final state."""
-    lines = [line.rstrip("\r").rpartition("\r")[2] for line in _COLOURS.sub("", tail).rstrip().split("\n")]
+    lines = [line.rstrip("\r").rpartition("\r")[2] for line in without_colours(tail).rstrip().split("\n")]
     return "\n".join(line[:LINE_LETTERS_MAX] for line in lines[-LINES_MAX:])

@@ -10,7 +10,7 @@ from raftkv.client.recipes.jobs.storage import bulk
 from raftkv.errors import JobNotFound, JobState
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.habits import OTHER_QUEUE
+from raftkv_cli.habits import queue_advice
 from raftkv_cli.jobs.options import (
     FILTERS,
     ID,
@@ -71,8 +71,7 @@ def change_each(call: Call, action: str) -> int:
             try:
                 job: Job | None = getattr(jobs, action)(job_id)
             except (JobNotFound, JobState) as error:
-                hint = OTHER_QUEUE if isinstance(error, JobNotFound) and "--queue" not in call.options else ""
-                write_message("job", f"{error.code}: {error.message}{hint}")
+                write_message("job", f"{error.code}: {error.message}{queue_advice(error.message, call.options)}")
                 code = code or exit_codes.exit_code_of(error, writes=True)
                 continue
             documents.append({"id": job_id, "ok": True} if job is None else asdict(job))

@@ -8,7 +8,7 @@ from typing import Any, Sequence
 
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUBMITTED, Job, State, machine_of
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.queries.machine_search import machines_by_queue
 from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
 from raftkv.client.recipes.jobs.upkeep.cron import next_run_text
@@ -132,7 +132,7 @@ def elapsed(seconds: float) -> str:
 
 def needs_of(job: Job) -> str:
     """The resources of a job, and on how many machines it needs them."""
-    each = pairs({name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS})
+    each = pairs(user_resources(job.resources))
     return each if job.workers == 1 else f"{job.workers} x {each}" if each else f"{job.workers} workers"
 
 

@@ -22,7 +22,7 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.jobs.options import ID, QUEUE, check_succeeded, jobs_of, queue_of
-from raftkv_cli.output import write_bytes, write_json, write_message
+from raftkv_cli.output import without_colours, write_bytes, write_json, write_message
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import Action, Failed, Option, integer_at_least
 
@@ -38,7 +38,6 @@ RETRY_S: Final = 5.0
 QUIET_S: Final = 3.0
 """After so long without an attempt, --follow says why the job waits."""
 
-_COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _LAYOUT: Final = re.compile(r"([\n\r\t])")
 
 Log: TypeAlias = Mapping[str, Any]
@@ -155,7 +154,7 @@ class Reader:
 
 def for_terminal(text: str) -> str:
     """Drops colours and escapes other control characters. Newlines, tabs and the returns of progress bars stay."""
-    parts = _LAYOUT.split(_COLOURS.sub("", text))
+    parts = _LAYOUT.split(without_colours(text))
     return "".join(part if place % 2 else printable(part) for place, part in enumerate(parts))
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, Iterable, Mapping, Sequence
 from raftkv.client.recipes.base.adapter import blocking, run
 from raftkv.client.recipes.base.names import prefix_of
 from raftkv.client.recipes.jobs.model.job import Job
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS, user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.storage.keys import WORKER_TABLE
 from raftkv.client.recipes.jobs.worker.registry import Worker
@@ -61,7 +61,7 @@ def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
         if count < job.workers and all(has_all(worker.resources, RUNS_COMMANDS) for worker in able):
             return f"the job needs {job.workers} machines at once, and only {count} of this queue can run it"
         return ""
-    wanted = {name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS}
+    wanted = user_resources(job.resources)
     offered = [worker.resources for worker in workers]
     if any(has_all(has, wanted) for has in offered):
         return "--here, --directory and --env need a worker of `raftkv job work`, and this queue has none for the job"
@@ -71,13 +71,13 @@ def why_no_worker_can(job: Job, workers: Sequence[Worker]) -> str:
     if any(has_all(has, meant) for has in offered):
         return f"{text}; did you mean --resources {pairs(meant)}?"
     nearest = max(offered, key=lambda has: sum(share_of(has, name, amount) for name, amount in meant.items()))
-    has = pairs({name: amount for name, amount in nearest.items() if name not in RUNS_COMMANDS})
+    has = pairs(user_resources(nearest))
     return f"{text}; the nearest one has {has or 'no resources'}"
 
 
 def corrected(name: str, amount: Any, offered: Sequence[Resources]) -> dict[str, Any]:
     """What one resource of a job probably means, in the names and values that the workers have."""
-    names = {each for has in offered for each in has} - RUNS_COMMANDS.keys()
+    names = {each for has in offered for each in user_resources(has)}
     if name not in names:  # the cutoff keeps gpu and cpu apart
         name = next(
             (each for each in sorted(names) if each[:3] == name[:3].lower() == "mem"), closest(name, names, 0.75)

@@ -41,6 +41,11 @@ RUNS_COMMANDS: Final = {"raftkv.runs": "commands"}
 """The resource that marks the workers which honor the `directory` and the `env` of a job."""
 
 
+def user_resources(resources: Mapping[str, Any]) -> dict[str, Any]:
+    """The resources of a job or a worker without RUNS_COMMANDS, which no user has named."""
+    return {name: amount for name, amount in resources.items() if name not in RUNS_COMMANDS}
+
+
 @dataclass(frozen=True, init=False)
 class NewJob:
     """A job with its options, to be passed to `submit_all`. Each argument is also a read-only attribute.

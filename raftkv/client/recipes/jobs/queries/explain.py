@@ -16,7 +16,7 @@ from raftkv.client.recipes.jobs.model.job import (
     queue_name,
 )
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
-from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
+from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
 from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
@@ -62,7 +62,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         listed = await others.list()
         able = [worker for worker in listed if has_all(worker.resources, job.resources)]
         if job.resources and not able:
-            own = {name: amount for name, amount in job.resources.items() if name not in RUNS_COMMANDS}
+            own = user_resources(job.resources)
             if not own or any(has_all(worker.resources, own) for worker in listed):
                 return "It needs a worker of `raftkv job work`, and this queue has none for it."
             return f"No worker has what it needs: {', '.join(map(_shown_resource, own.items()))}."
