@@ -58,9 +58,9 @@ def change(call: Call) -> int:
 
 
 def say_whose(call: Call, job: Job) -> None:
-    """An id is changed whoever has submitted it, but one that was chosen by hand can be that of a colleague."""
+    """Warns that a cancelled job belongs to another user. Two users can choose the same value for --id."""
     if job.state == "cancelled" and (other := somebody_else(call, job)):
-        write_message("job", f"job {job.id} is one of {other}; {run_again(call, job.id)}")
+        write_message("job", f"job {job.id} was submitted by {other}; {run_again(call, job.id)}")
 
 
 def change_each(call: Call, action: str) -> int:
@@ -105,7 +105,7 @@ def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
     given, me, name = filters(call), own_name(call), call.text("--sweep")
     people = {submitted_by(job) for job in jobs.scan(labels=given["labels"])} - {""}
     others, for_all = ", ".join(sorted(people - {me})), f"--label sweep={name} in place of --sweep takes all its jobs"
-    # Starting the jobs of one other person destroys nothing, and scripts of operators do it.
+    # An operator may retry or unblock the sweep of one other user, because that loses no work.
     if not others or (len(people) == 1 and action in ("retry", "unblock")):
         return jobs.change_all(action, **given)
     if me not in people:
@@ -144,7 +144,7 @@ CANCEL = change_action(
     "cancel jobs that wait or run",
     "A running command is ended.",
     ("raftkv job cancel run-8 run-9", "two jobs"),
-    ("raftkv job cancel --sweep lr", "all jobs of the sweep"),
+    ("raftkv job cancel --sweep lr", "all your jobs of the sweep"),
 )
 RETRY = change_action(
     "queue jobs again that have ended without success",

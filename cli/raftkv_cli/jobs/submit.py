@@ -163,9 +163,7 @@ def submit(call: Call) -> None:
     if name:
         warn_of_shared_sweep(call, jobs, found)
     elif job_id and (foreign := next((job for job in found if somebody_else(call, job)), None)):
-        write_message(
-            "job", f"warning: job {foreign.id} is one of {submitted_by(foreign)}: for your own, use another --id"
-        )
+        write_message("job", f"warning: job {foreign.id} was submitted by {submitted_by(foreign)}: use another --id")
     if waiting := next((job for job in found if job.state in ("submitted", "queued")), None):
         warn_if_unrunnable(call, waiting)
 

@@ -143,9 +143,9 @@ def test_the_sweep_of_a_colleague_is_not_ended_by_its_name_but_can_be_retried(as
 
 def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
     assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
-    assert "job a is one of ann" in as_user("bob", "submit", "x", "--id", "a").stderr
+    assert "job a was submitted by ann" in as_user("bob", "submit", "x", "--id", "a").stderr
     assert "did you mean --resources gpu=1?" in as_user("bob", "submit", "x", "--gpus", "1").stderr
-    assert "job a is one of ann; `raftkv job retry a`" in as_user("bob", "cancel", "a").stderr
+    assert "job a was submitted by ann; `raftkv job retry a`" in as_user("bob", "cancel", "a").stderr
     assert "name that with --queue" in as_user("bob", "logs", "b").stderr
 
 
