@@ -34,12 +34,12 @@ RULES = (
     (r"\bAsync(?=[A-Z])", ""),
     (r"(?<=[a-z])_async\b", ""),
     (r"\b__a(enter|exit|iter)__", r"__\1__"),
-    (r"\bthe asyncio client", "the blocking client"),
+    (r"(?<!With )(?<!for )\bthe asyncio client", "the blocking client"),  # those two introduce a difference
     (r"\ban asyncio client", "a blocking client"),
 )
 IMPORTS_ON_ONE_LINE = "lint.isort.split-on-trailing-comma = false"
 
-CALLED = {"__aenter__", "__aexit__", "__aiter__", "_expect_back", "_note_ranks", "_set_account"}
+CALLED = {"__aenter__", "__aexit__", "__aiter__", "__contains__", "_expect_back", "_note_ranks", "_set_account"}
 """The methods of recipes that have a twin although their names are not public."""
 TAKING = {"acquire", "release", "campaign", "keep_leading", "resign", "enter", "leave", "__aenter__", "__aexit__"}
 """These take or give up the one thing that a thread holds through an object. An interruption must not leave it held."""

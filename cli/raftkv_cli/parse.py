@@ -175,7 +175,17 @@ def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | N
         is_advised = name in SUBMIT_ADVICE and "--here" in table
         advice = f"; did you mean {SUBMIT_ADVICE[name]}?" if is_advised else suggestion(name, table)
         raise UsageError(f"unknown option {name}{advice}")
+    if name == "-w" and "--wait" in table:  # etcdctl's -w is the output, and flock's the time to wait
+        option = option._replace(convert=lambda text: output_format_or_advice(text, table["--output"]))
     return option, inline
+
+
+def output_format_or_advice(text: str, output: Option) -> object:
+    """Converts the value of -w for a verb that has --wait."""
+    if text[:1].isdigit():
+        raise ValueError(f"is no format: -w means --output, as for etcdctl; did you mean --wait {text}?")
+    assert output.convert is not None, "it has a list of formats"
+    return output.convert(text)
 
 
 def translated_option(name: str, default: str) -> str:

@@ -78,7 +78,7 @@ class PutResult(NamedTuple):
 
 
 class DeleteResult(NamedTuple):
-    """The result of a deletion.
+    """The result of a deletion. It is true if any key was deleted.
 
     Attributes:
         revision: The revision of the store after the deletion.
@@ -90,9 +90,14 @@ class DeleteResult(NamedTuple):
     deleted: int
     prev_kvs: list[KeyValue]
 
+    def __bool__(self) -> bool:
+        return self.deleted > 0
+
 
 class RangeResult(NamedTuple):
     """The keys of a range at one revision. To loop over the keys, use `kvs`.
+
+    The result is true if the range has any key, and `key in result` says whether `kvs` has that key.
 
     Attributes:
         kvs: The keys with their values.
@@ -106,9 +111,25 @@ class RangeResult(NamedTuple):
     count: int  # type: ignore[assignment]  # hides tuple.count, which is useless for a range
     revision: Revision
 
+    def __bool__(self) -> bool:
+        return bool(self.kvs or self.count)
+
+    def __contains__(self, item: object) -> bool:
+        if not isinstance(item, (str, bytes)):
+            return item in self.kvs
+        key = item.encode() if isinstance(item, str) else item
+        return any(kv.key == key for kv in self.kvs)
+
+    def __len__(self) -> int:
+        # The length of the tuple is 4, which a program would take for the number of keys.
+        raise TypeError("a RangeResult has no len(): use len(result.kvs), or result.count")
+
+
+setattr(RangeResult, "_make", classmethod(tuple.__new__))  # noqa: B010 (the original, which `_replace` calls, uses len)
+
 
 class TxnResult(NamedTuple):
-    """The result of a transaction.
+    """The result of a transaction. It is true if the transaction has `succeeded`.
 
     Attributes:
         succeeded: True if all comparisons held and the `then` branch ran, False if the `else_` branch ran.
@@ -120,6 +141,9 @@ class TxnResult(NamedTuple):
     succeeded: bool
     responses: list["OperationResult"]
     revision: Revision
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 OperationResult: TypeAlias = PutResult | DeleteResult | RangeResult | TxnResult

@@ -2,10 +2,12 @@
 
 import asyncio
 import threading
+import time as machine
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from time import monotonic, sleep, time
+from time import sleep, time
+from types import BuiltinFunctionType
 from typing import Any, Callable, Final, Iterator, Sequence
 
 import raftkv
@@ -31,7 +33,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.store.watch.watcher import Batch
 from raftkv.testing import earlier_clients, refusals
-from raftkv.testing.pace import Pace
+from raftkv.testing.pace import Pace, monotonic
 from raftkv.testing.upkeep import MemoryUpkeep
 from raftkv.wire.commands import (
     CLIENT_WRITES,
@@ -58,6 +60,10 @@ POLL_S: Final = 0.001
 """How often a waiting thread checks its condition, in real time."""
 ROUND_STEPS: Final = 100
 """Tasks advance time by this many steps before they check again that the whole program is waiting."""
+CATCH_UP_S_MAX: Final = 2.0
+"""The most real time for which `advance` waits for the threads that read watches."""
+PASS_ON_S_MAX: Final = 0.05
+"""The same for all other threads, to which those may have passed an event. Some of them never wait."""
 NEVER: Final = float("inf")
 ENDPOINT: Final = "memory"
 MEMBER: Final = {"id": 1, "name": "n1", "address": "127.0.0.1:2379", "peer_address": "127.0.0.1:2380"}
@@ -89,7 +95,10 @@ class Cluster:
         self.on_write: Callable[[], None] = lambda: None
         """Called after each write."""
         self.is_connected = True
-        self._disconnected: set[engine_choice.Factory] = set()  # each client has a factory of its own
+        # Since when each client is disconnected. Each client has a factory of its own, and None stands for all.
+        self._disconnected_at_s: dict[engine_choice.Factory | None, float] = {}
+        self.watch_readers: dict[object, threading.Thread] = {}
+        """The thread that has last read each open watch of a blocking client."""
         self._lines: dict[_Line, None] = {}
         self._deadlines: dict[int, float] = {}  # when each lease expires, by its id
         self._next_event_s = NEVER  # nothing is due before this time
@@ -117,14 +126,40 @@ class Cluster:
         return kv
 
     def advance(self, seconds: float) -> None:
-        """Advance virtual time at once, without waiting.
+        """Advance virtual time at once.
 
         Everything that is due meanwhile happens in order. Connected clients keep their leases alive, and other leases
-        expire.
+        expire. When this returns, mappings of `follow` and threads that read watches have caught up. Tasks of asyncio
+        go on only when the test awaits something.
 
         Args:
             seconds: How far to advance the time.
         """
+        self._advance(seconds)
+        self._let_readers_catch_up()
+
+    def _let_readers_catch_up(self) -> None:
+        """Wait until the threads that read watches have handled their events."""
+        # The thread of a new `follow` may not have opened its watch yet.
+        following = [each for each in threading.enumerate() if each.name == "raftkv-follow"]
+        with self.lock:
+            readers = {*self.watch_readers.copy().values(), *following} - {threading.current_thread()}
+            if not readers:
+                return
+            self._pace.on_change()
+        began_at = monotonic()
+        while readers and monotonic() - began_at < CATCH_UP_S_MAX:
+            sleep(POLL_S)
+            with self.lock:
+                readers = {each for each in readers if not self._pace.is_waiting(each)}
+        began_at = monotonic()
+        while monotonic() - began_at < PASS_ON_S_MAX:
+            with self.lock:
+                if self._pace.others_wait():
+                    return
+            sleep(POLL_S)
+
+    def _advance(self, seconds: float) -> None:
         with self.lock:
             began_s, ends_s = self.now_s, self.now_s + seconds
             while self._next_event_s <= ends_s:
@@ -156,12 +191,13 @@ class Cluster:
 
     def _set_connected(self, kv: Client | AsyncClient | None, is_connected: bool) -> None:
         with self.lock:
+            who = None if kv is None else kv._engine_factory
+            if is_connected:
+                self._disconnected_at_s.pop(who, None)
+            else:
+                self._disconnected_at_s.setdefault(who, self.now_s)
             if kv is None:
                 self.is_connected = is_connected
-            elif is_connected:
-                self._disconnected.discard(kv._engine_factory)
-            else:
-                self._disconnected.add(kv._engine_factory)
             self.expect(self.now_s)  # revoke the leases that were dropped while disconnected
             self._pace.on_change()
             self._deliver()
@@ -226,19 +262,19 @@ class Cluster:
     def answer(self, command: Command) -> Answer:
         """Execute a command that does not wait, and return its answer. That takes STEP_S of virtual time."""
         with self.lock:
-            self.advance(STEP_S)
+            self._advance(STEP_S)
             return self._execute(command)
 
     def pass_time(self) -> None:
         """Let a little time pass. A waiting thread calls this between two checks of its condition."""
         with self.lock:
-            self.advance(self._pace.begin_pause())
+            self._advance(self._pace.begin_pause())
         began_at = monotonic()
         try:
             sleep(POLL_S)
         finally:
             with self.lock:
-                self.advance(self._pace.end_pause(began_at))
+                self._advance(self._pace.end_pause(began_at))
                 self._pace.on_resumed()
 
     async def pass_time_async(self) -> None:
@@ -252,13 +288,17 @@ class Cluster:
                     self._slow_until[loop] = began_at + POLL_S  # the loop's other tasks need not check again
             if self._fast_steps.get(loop):
                 self._fast_steps[loop] -= 1
-                self.advance(STEP_S)
+                self._advance(STEP_S)
                 return
-        paused = asyncio.Event()  # asyncio.sleep would count as a sleep of the program
-        loop.call_later(POLL_S, paused.set)
-        await paused.wait()
+        if not isinstance(machine.monotonic, BuiltinFunctionType):  # freezegun has stopped the loop's timers
+            sleep(POLL_S)  # noqa: ASYNC251 (the other tasks get their turn in the next line)
+            await asyncio.sleep(0)
+        else:
+            paused = asyncio.Event()  # asyncio.sleep would count as a sleep of the program
+            loop.call_later(POLL_S, paused.set)
+            await paused.wait()
         with self.lock:
-            self.advance(self._pace.elapsed_s(began_at))
+            self._advance(self._pace.elapsed_s(began_at))
 
     def wait(self, command: Command, take: Callable[[Answer], None]) -> Callable[[], None]:
         """Start a WAIT, whose answer is passed to `take`. Returns a function that cancels it. Raises RaftKVError."""
@@ -418,7 +458,13 @@ class _Line:
     def is_connected(self) -> bool:
         """Whether calls are answered. Raises ClientClosed."""
         self.check_open()
-        return self.cluster.is_connected and self._factory not in self.cluster._disconnected
+        return self.cluster.is_connected and self._factory not in self.cluster._disconnected_at_s
+
+    @property
+    def disconnected_at_s(self) -> float:
+        """Since when a disconnected client is so."""
+        times_s = self.cluster._disconnected_at_s
+        return min(times_s.get(None, NEVER), times_s.get(self._factory, NEVER), self.cluster.now_s)
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         """Run one call to its end. Raises RaftKVError."""
@@ -599,27 +645,28 @@ class _MemoryWatch(Watch):
         self._now = lambda: line.cluster.now_s
         self._answers: deque[Answer] = deque()
         self._cancel: Callable[[], None] | None = None
-        self._unserved_since_s = NEVER
+        self._made_at_s = line.cluster.now_s
+        self._name = object()  # the cluster must not keep a dropped watch alive
 
     def _step(self, timeout_s: float) -> None:
+        self._line.cluster.watch_readers[self._name] = threading.current_thread()
         try:
             if self._answers:
                 self._batches.extend(self._state.receive(self._answers.popleft()))
             elif not self._line.is_connected:
-                self._unserved_since_s = min(self._unserved_since_s, self._now())
                 limit_s = self._reconnect_timeout_s if self._state.began else self._timeout_s
-                if self._now() - self._unserved_since_s > limit_s:
+                if self._now() - max(self._made_at_s, self._line.disconnected_at_s) > limit_s:
                     raise _unserved_error(limit_s)
                 self._line.cluster.pass_time()
             elif self._cancel is None:
                 self._cancel = self._line.cluster.watch(self._state, _Sink(self._line, self._answers.append))
             else:
-                self._unserved_since_s = NEVER
                 self._line.cluster.pass_time()
         except RaftKVError as error:
             self._end(error, quietly=False)
 
     def _release(self) -> None:
+        self._line.cluster.watch_readers.pop(self._name, None)
         if self._cancel is not None:
             self._cancel()
 
@@ -675,7 +722,7 @@ class _MemoryWatches(Watches):
                 if self._cancels[watch] is None:
                     self._cancels[watch] = cluster.watch(watch.state, _Sink(self._line, partial(self._take, watch)))
             elif watch.lost_at is None:
-                watch.lost_at = cluster.now_s
+                watch.lost_at = self._line.disconnected_at_s
             elif watch.is_lost_too_long(cluster.now_s):
                 raise _unserved_error(watch.reconnect_timeout_s)
         except RaftKVError as error:

@@ -11,14 +11,18 @@ working only while it sleeps, or waits for a stream or a subprocess.
 import asyncio
 import gc
 import threading
+import time
 from concurrent.futures import Future
 from concurrent.futures import thread as executor
+from functools import partial
 from queue import Queue
-from time import monotonic
 from types import FrameType
 from typing import Any, Final, Iterator
 
 from raftkv.common.thread_frames import innermost_frames
+
+monotonic: Final = partial(time.monotonic)
+"""The machine's clock. freezegun replaces every name in every module that refers to the function itself."""
 
 SPEED: Final = 100
 ROUND_S_MAX: Final = 1.0
@@ -52,7 +56,7 @@ class Pace:
         """Note that this thread keeps waiting. Returns the seconds of virtual time to skip at once."""
         thread = threading.current_thread()
         self._waiting[thread] = self._seen.get(thread, -1)
-        if self._follows_program and (self._waiting[thread] != self._round or not self._others_wait()):
+        if self._follows_program and (self._waiting[thread] != self._round or not self.others_wait()):
             return 0.0
         self.on_change()
         now = monotonic()
@@ -79,7 +83,7 @@ class Pace:
             return False
         # Mark this thread as waiting for this round. Its tasks poll, so other threads cannot tell that from its stack.
         self._waiting[threading.current_thread()] = self._round
-        if not self._others_wait():
+        if not self.others_wait():
             return False
         self.on_change()
         return True
@@ -90,7 +94,15 @@ class Pace:
         elapsed_s, self._passed_at = now - max(self._passed_at, since), now
         return elapsed_s
 
-    def _others_wait(self) -> bool:
+    def is_waiting(self, thread: threading.Thread) -> bool:
+        """Whether a thread has ended, or has checked its condition in this round and goes on waiting."""
+        if self._waiting.get(thread) == self._round or not thread.is_alive():
+            return True
+        frames = innermost_frames()
+        return _waits_for_a_thread(frames.get(thread.ident or 0), frames)
+
+    def others_wait(self) -> bool:
+        """Whether all other threads of the program are waiting."""
         others = set(threading.enumerate()) - self._unrelated - {threading.current_thread()}
         unknown = [thread for thread in others if self._waiting.get(thread) != self._round]
         frames = innermost_frames() if unknown else {}

@@ -19,8 +19,8 @@ from typing import Any, Callable, Coroutine, Final, Iterable
 from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.recipes.base.adapter import GuardedOperations
-from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.outages import Expiring, while_valid
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
 from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
 from raftkv.client.recipes.rendezvous.torchft_generation import ENDED, OWNER_PREFIX, Generation

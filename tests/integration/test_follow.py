@@ -39,3 +39,33 @@ def test_parent_and_child_both_follow(shared_cluster):
     command = [sys.executable, "-W", "ignore", "-c", FORKS, shared_cluster.endpoints]
     done = subprocess.run(command, capture_output=True, text=True, timeout=90)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_child_that_is_forked_in_an_outage_has_the_values_of_its_parent(healthy, kv, start):
+    kv.put("inherited/rate", "1")
+    program = start(sys.executable, "-c", FORKS_IN_AN_OUTAGE)
+    program.wait_logged("has read")
+    for node in healthy.nodes:
+        node.pause()
+    program.wait_logged("child: 1 False")
+    for node in healthy.nodes:
+        node.resume()
+    kv.put("inherited/rate", "2")
+    assert program.wait_exit(60) == 0, program.log_text()
+    assert "child: 2" in program.log_text()
+    assert program.log_text().count("are not current") == 2, "once in each process"
+
+
+FORKS_IN_AN_OUTAGE = """
+import os, time, raftkv
+config = raftkv.Client().follow("inherited/")
+print("has read", len(config), flush=True)
+while config.is_current:
+    time.sleep(0.05)
+if os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+for _ in config.changes():
+    print("child:", config.get_text("inherited/rate"), config.is_current, flush=True)
+    if config["inherited/rate"] == b"2":
+        break
+"""

@@ -1,6 +1,5 @@
 """The programs of the manual do what their pages say, each run as it stands there."""
 
-import runpy
 import signal
 import subprocess
 import sys
@@ -18,7 +17,7 @@ from tests.snippets import snippets
 
 pytestmark = pytest.mark.integration
 
-PROGRAMS = [code for page in ("programs", "python-workers", "testing") for code in snippets(f"docs/{page}.md")]
+PROGRAMS = [code for page in ("python-workers", "testing") for code in snippets(f"docs/{page}.md")]
 
 
 def write(name: str, folder: Path) -> None:
@@ -51,36 +50,9 @@ def test_the_worker(healthy, tmp_path):
         assert not jobs.workers()
 
 
-def test_the_asyncio_program(healthy, tmp_path):
-    with raftkv.Client(healthy.endpoints) as kv, started("scheduler.py", healthy, tmp_path) as scheduler:
-        scheduler.wait_logged("planned")
-        leader = kv.election("scheduler").leader()
-        assert leader is not None
-        assert leader.value == b"host-a"
-        assert kv.get("plan") == b"v1"
-
-
 def test_the_test(tmp_path):
     write("conftest.py", tmp_path)
     write("test_merge.py", tmp_path)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_merge.py"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 0, ran.stdout
-
-
-def test_the_endpoint(healthy, monkeypatch, tmp_path):
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    write("rebuild.py", tmp_path)
-    program = runpy.run_path(str(tmp_path / "rebuild.py"))
-    with program["kv"] as kv, raftkv.Client() as other:
-        assert program["rebuild"](lambda: b"index", tmp_path) == 200
-        assert Path(kv.get_text("index/current")).read_bytes() == b"index"
-        with other.lock("rebuild"):
-            assert program["rebuild"](lambda: b"second", tmp_path) == 409
-
-        def lose_the_lock():
-            other.lock("rebuild").break_hold(other.lock("rebuild").queue()[0].token)
-            return b"stale"
-
-        assert program["rebuild"](lose_the_lock, tmp_path) == 503
-        assert Path(kv.get_text("index/current")).read_bytes() == b"index"

@@ -7,7 +7,7 @@ import os
 from functools import partial
 
 from raftkv.client.blocking.election import Election
-from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.election import Leader
 from raftkv_cli import exit_codes
 from raftkv_cli.breaking import break_hold

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.blocking.lock import Lock
-from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.lock import Holder
 from raftkv.errors import NotAcquired, RaftKVError
 from raftkv_cli.breaking import advise_break, break_hold

@@ -3,7 +3,7 @@
 The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore was not acquired, 1 if it was lost.
 """
 
-from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.semaphore import Entry
 from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call

@@ -66,6 +66,9 @@ class Event(asyncio.Event):
             raise fork.inherited_error(what)
         check_loop(self._home, what)
 
+    def __bool__(self) -> bool:
+        return self.is_set()
+
     def is_set(self) -> bool:
         if self._counts_as_set():
             self.was_seen_set = True

@@ -11,10 +11,10 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
-from typing import Any, AsyncIterator, Final
+from typing import Any, AsyncIterator, Final, Iterator
 
 from raftkv.client.aio.connection import MemberConnection
-from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over
+from raftkv.client.aio.home_loop import PARENT_LOOP, check_loop, is_over, running_loop
 from raftkv.client.options import Options
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
@@ -208,6 +208,15 @@ class AsyncWatch:
                 return None
             feed.wake = asyncio.get_running_loop().create_future()
             await feed.wake
+        return self._take()
+
+    def _received(self) -> Iterator[WatchBatch]:
+        """Take the batches that have already arrived. In another thread than the event loop's, there are none."""
+        while self._feed.batches and running_loop() is self._owner.home:
+            yield self._take()
+
+    def _take(self) -> WatchBatch:
+        feed = self._feed
         batch = feed.take()
         if not feed.batches and feed.suspended:
             self._owner.resume(feed)

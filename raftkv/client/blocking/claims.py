@@ -41,6 +41,31 @@ class ClaimBase(BlockingHold):
         """
         return self._async.valid_for
 
+    @property
+    def at_risk(self) -> "threading.Event":
+        """An event that is set while a renewal of the lease of this claim or grant is overdue.
+
+        It is an early warning, which leaves the holder time to finish before the claim or grant is lost.
+        """
+        return cast("threading.Event", self._async.at_risk)
+
+    @property
+    def held(self) -> bool:
+        """Whether the holder has not ended this claim or grant yet.
+
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
+        """
+        return self._async.held
+
+    def check(self) -> None:
+        """Raise an error unless this claim or grant still lasts, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The claim or grant is lost, or its lease may have expired.
+            NotHeld: The holder has ended it, or the caller is a forked child of the holder.
+        """
+        self._async.check()
+
     def guard(self, kv: Any = None) -> "Guarded":
         """Make writes conditional on this claim or grant.
 

@@ -13,8 +13,8 @@ from raftkv.common.units import Revision
 class Election(FencedRecipe):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
-    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and
-    `lost`, like the holder of a lock.
+    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard`,
+    `lost`, `at_risk` and `check`, like the holder of a lock.
     """
 
     _recipe = AsyncElection
@@ -66,7 +66,7 @@ class Election(FencedRecipe):
     def keep_leading(self, work: Callable[[], T], value: Bytes | None = None) -> T:
         """Call `work()` as the leader. Whenever leadership is lost, campaign again and call it again.
 
-        `work` should use `guard()` and `lost` of this object. With the blocking client, `work` is cancelled when
+        `work` should use `guard()` and `lost` of this object. With the asyncio client, `work` is cancelled when
         leadership is lost, and its calls of `asyncio.to_thread` are waited for. With the blocking client, `work` has to
         return by itself when `lost` is set.
 
@@ -74,7 +74,7 @@ class Election(FencedRecipe):
         of raftkv because the cluster is unavailable or full. Any other exception ends the leadership and is passed on.
 
         Args:
-            work: A function without arguments. It must be a coroutine function for the blocking client, and a plain
+            work: A function without arguments. It must be a coroutine function for the asyncio client, and a plain
                 function for the blocking client.
             value: The value to proclaim, such as the leader's address. None means HOST:PID.
 
@@ -85,6 +85,7 @@ class Election(FencedRecipe):
         Raises:
             TypeError: `work` is the wrong kind of function for this client, or a generator function.
             LockLost: The lease that was passed as `lease=` was lost.
+            ClientClosed: The client was closed. That is how another thread ends this call.
             RaftKVError: The cluster has never been reached, or has refused the call.
 
         Examples:

@@ -19,6 +19,14 @@ class Participant(Blocking):
     _async: AsyncParticipant
 
     @property
+    def held(self) -> bool:
+        """Whether the caller has acquired the lock or the like through this object, and not released it.
+
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
+        """
+        return self._async.held
+
+    @property
     def lost(self) -> "threading.Event":
         """An event that is set when the caller loses what it holds through this object.
 
@@ -42,19 +50,31 @@ class Participant(Blocking):
         """
         return self._async.valid_for
 
+    @property
+    def at_risk(self) -> "threading.Event":
+        """An event that is set while a renewal of the hold's lease is overdue.
+
+        It is an early warning, which leaves the holder time to finish before the hold is lost.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
+        return cast("threading.Event", self._async.at_risk)
+
+    def check(self) -> None:
+        """Raise an error unless the hold still lasts, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The hold is lost, or its lease may have expired.
+            NotHeld: The caller holds nothing through this object.
+        """
+        self._async.check()
+
 
 class FencedRecipe(Participant):
     """The base class of locks, semaphores and elections, whose holders have a fencing token."""
 
     _async: AsyncFencedRecipe
-
-    @property
-    def held(self) -> bool:
-        """Whether the caller has acquired the lock, share or leadership through this object, and not released it.
-
-        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
-        """
-        return self._async.held
 
     @property
     def token(self) -> Revision:
@@ -132,9 +152,9 @@ class Acquirable(FencedRecipe):
         lasts until the timeout, the call raises the error of the outage, such as Unreachable, instead of NotAcquired.
 
         Args:
-            timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
-                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies. In an outage, the call can take the
-                client's `timeout` to fail, however short this one is.
+            timeout: Seconds to wait at most. None means no limit, and so does -1, as for threading.Lock. 0 acquires
+                only what is free now. If the argument is left out, the `timeout` of `kv.lock` or `kv.semaphore`
+                applies. In an outage, the call can take the client's `timeout` to fail, however short this one is.
             blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
 
         Returns:

@@ -12,35 +12,17 @@ class Lock(Acquirable):
     """A fair lock with a fencing token; made by `kv.lock(name)`.
 
     Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
-    unless the block has raised an exception itself. Tasks or threads can share the object, and each of them is then a
-    separate owner.
+    unless the block has raised an exception itself. Tasks, threads and the calls that a thread pool runs can share the
+    object, and each of them is then a separate owner.
     """
 
     _recipe = AsyncLock
     _async: AsyncLock
 
     @property
-    def at_risk(self) -> "threading.Event":
-        """An event that is set while a renewal of the lock's lease is overdue.
-
-        It is an early warning, which leaves the holder time to finish before the lock is lost.
-
-        Raises:
-            NotHeld: The lock was not acquired.
-        """
-        return cast("threading.Event", self._async.at_risk)
-
-    doubt = at_risk
-    """The older name of `at_risk`."""
-
-    def check(self) -> None:
-        """Raise an error unless the lock is still held, as far as `valid_for` knows.
-
-        Raises:
-            LockLost: The lock is lost, or its lease may have expired.
-            NotHeld: The lock was not acquired.
-        """
-        self._async.check()
+    def doubt(self) -> "threading.Event":
+        """The older name of `at_risk`."""
+        return cast("threading.Event", self._async.doubt)
 
     def locked(self) -> bool:
         """Ask the cluster whether any client holds the lock. In contrast, `held` is only about this object.

@@ -5,6 +5,7 @@ from typing import Any, Iterator
 from raftkv.client.blocking.claims import ClaimBase, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.queue import AsyncClaim, AsyncQueue, Item, Payload
+from raftkv.client.sansio.requests import Bytes
 
 
 class Claim(ClaimBase):
@@ -125,6 +126,10 @@ class Queue(WorkQueue):
         """Claim one item after another, without end: `for item in queue: with item: ...`."""
         return (Claim(each, self._kv) for each in iterate(self._async.__aiter__()))
 
+    def __contains__(self, value: object) -> bool:
+        """Raise TypeError. Without this method, `in` would iterate over the queue, and so claim its items."""
+        return self._async.__contains__(value)
+
     def claim(self, timeout: float | None = None) -> Claim:
         """Claim the next item, and wait for one if there is none.
 
@@ -168,7 +173,7 @@ class Queue(WorkQueue):
         """
         return run(self._async.failed())
 
-    def retry(self, item: bytes) -> bool:
+    def retry(self, item: Bytes) -> bool:
         """Return a failed item to the queue, with its count of attempts reset.
 
         Args:
@@ -193,7 +198,7 @@ class Queue(WorkQueue):
         """
         return run(self._async.length())
 
-    def remove(self, item: bytes) -> bool:
+    def remove(self, item: Bytes) -> bool:
         """Remove an item, whether it is waiting, claimed or failed. A worker that has claimed it loses its claim.
 
         Args:

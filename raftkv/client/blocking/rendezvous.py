@@ -70,11 +70,9 @@ class Store(PickledByArguments, BlockingHold):
     def get(self, key: Bytes, timeout: float | None = None) -> bytes:
         """Wait until a key exists, and return its value.
 
-        The timeout includes the time of the request, so 0 always fails. `check` asks without waiting.
-
         Args:
             key: The key.
-            timeout: How long to wait, in seconds. None means the store's `timeout`.
+            timeout: How long to wait, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The value.
@@ -165,7 +163,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Args:
             keys: The keys.
-            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for all of them, in seconds. 0 looks once. None means the store's `timeout`.
 
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
@@ -180,7 +178,7 @@ class Store(PickledByArguments, BlockingHold):
 
         Args:
             keys: The keys.
-            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for all of them, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The values, in the order of `keys`.
@@ -272,7 +270,7 @@ class Store(PickledByArguments, BlockingHold):
         Args:
             key: The name of the queue.
             block: Whether to wait for an item if the queue is empty.
-            timeout: How long to wait for an item, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for an item, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The item.
@@ -314,7 +312,7 @@ class Store(PickledByArguments, BlockingHold):
         Args:
             key: The name of the barrier.
             world_size: The number of arrivals that opens the barrier.
-            timeout: How long to wait for the other ranks, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for the other ranks, in seconds. 0 looks once. None means the store's `timeout`.
 
         Raises:
             DeadlineExceeded: The other ranks did not arrive in time.

@@ -28,7 +28,7 @@ from raftkv.client.results import (
     txn_result,
     wait_result,
 )
-from raftkv.client.sansio import auth_requests, requests, tracing
+from raftkv.client.sansio import auth_requests, own_entries, requests, tracing
 from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission, Quota
 from raftkv.client.sansio.requests import (
     DEFRAGMENT_TIMEOUT_S,
@@ -43,7 +43,7 @@ from raftkv.client.sansio.requests import (
 )
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
+from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, RaftKVError, Unsupported
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
@@ -96,6 +96,8 @@ class Writes:
     """Sends a command, given its kind (see retry.py) and a timeout in seconds. None uses the client's timeout."""
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
+    _void_reasons: tuple[list[str], ...] = ()
+    """For each guard that the client itself can end, a list that then gets the reason (recipes/base/claims.py)."""
 
     def put(
         self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
@@ -169,6 +171,9 @@ class Writes:
 
         The writes of all clients wait for an atomic delete, which takes seconds for a million keys.
 
+        Under the `guard()` of a lock, semaphore or election whose key is among those to delete, the keys of holders
+        and waiters stay. That is also so in a command that `raftkv lock`, `semaphore` or `elect` runs.
+
         Args:
             prefix: The prefix, which must not be empty.
             batch_keys: Delete at most this many keys at a time, as `delete_range` describes. 0 deletes all keys at one
@@ -199,6 +204,9 @@ class Writes:
 
         The writes of all clients wait for an atomic delete, which takes seconds for a million keys.
 
+        Under the `guard()` of a lock, semaphore or election whose key is among those to delete, the keys of holders
+        and waiters stay. That is also so in a command that `raftkv lock`, `semaphore` or `elect` runs.
+
         Args:
             key: The first key of the range.
             range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
@@ -219,6 +227,7 @@ class Writes:
             raise InvalidRequest("batch_keys must not be negative")
         start, end = as_bytes(key), as_bytes(range_end)
         deleted, prev_kvs, more = 0, list[KeyValue](), bool(batch_keys and end)
+        kept = self._entries_to_keep(start, end, timeout)
         while True:
             batch_end = end
             if more:
@@ -227,12 +236,26 @@ class Writes:
                 page = range_result(self._read(command, False, timeout))
                 more = page.more
                 batch_end = page.kvs[-1].key + b"\0" if more else end
-            result = delete_result(self._write(requests.delete(start, batch_end, prev_kv), timeout))
-            deleted += result.deleted
-            prev_kvs += result.prev_kvs
+            if kept:
+                answer = self._write(own_entries.delete_around(start, batch_end, kept, prev_kv), timeout)
+            else:
+                answer = self._write(requests.delete(start, batch_end, prev_kv), timeout)
+            for result in map(delete_result, answer[3] if kept else [answer]):
+                deleted += result.deleted
+                prev_kvs += result.prev_kvs
             if not more:
-                return DeleteResult(result.revision, deleted, prev_kvs)
+                return DeleteResult(answer[1], deleted, prev_kvs)
             start = batch_end
+
+    def _entries_to_keep(self, start: bytes, end: bytes, timeout: float | None) -> set[bytes]:
+        """The keys that a delete of this range has to leave out (own_entries.py). Usually there are none."""
+        own = own_entries.in_range(self._guards, start, end)
+        kept: list[KeyValue] = []
+        pager = Pager(requests.range_(start, end, keys_only=True, counted=False), PAGE_KEYS)
+        while own and pager.command is not None:
+            page = pager.feed(self._read(pager.command, False, timeout))
+            kept = own_entries.oldest([*kept, *(kv for kv in page if own_entries.is_kept(kv, own))])
+        return {*own, *(kv.key for kv in kept)}
 
     def take(
         self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
@@ -268,7 +291,9 @@ class Writes:
             >>> kv.take("inbox/")
             []
         """
-        return self._take(requests.take(self._guards, prefix, limit, move_to), timeout, reads_first=True)
+        command = requests.take(self._guards, prefix, limit, move_to)
+        own_entries.check_range(self._guards, *requests.bounds(None, None, prefix), "take")
+        return self._take(command, timeout, reads_first=True)
 
     def _take(self, command: Command, timeout: float | None, *, reads_first: bool) -> list[KeyValue]:
         from raftkv.client.blocking.take import Take
@@ -451,6 +476,8 @@ class Writes:
         # A transaction without writes is sent as a read, which needs no log entry, unless it has guards: only a write
         # can be guarded. Most transactions write in their `then` branch, so check that before `as_read` searches all.
         is_guarded = self._guards or command[0] == GUARDED
+        if is_guarded or own_entries.INHERITED:
+            own_entries.check_txn(self._guards, command)
         if not is_guarded and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
             command = as_read(command)
         kind = READ if command[0] == READ_TXN else self._write_kind
@@ -473,6 +500,7 @@ class Guarded(Writes):
     def __init__(self, writes: Writes, guard: tuple[bytes, Revision]) -> None:
         self._client: Writes = writes._client if isinstance(writes, Guarded) else writes
         self._guards = (*writes._guards, guard)
+        self._void_reasons = writes._void_reasons
         self._write_kind = writes._write_kind
 
     def __repr__(self) -> str:
@@ -488,12 +516,16 @@ class Guarded(Writes):
 
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         if command[0] != RANGE:  # reads need no guards
+            for reason in filter(None, self._void_reasons):
+                raise FencingTokenStale(reason[0])
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)
 
 
 class Verbs(Writes):
     """All verbs of the blocking client. An engine carries their commands to the cluster."""
+
+    _is_closed = False
 
     def _use_engine(self, engine: "Engine[Watch]") -> None:
         """Send everything through this engine from now on. All state that depends on the engine is set here."""
@@ -899,7 +931,8 @@ class Verbs(Writes):
             until: The condition. "exists" and "deleted" wait until the key is present or absent. "changed" waits until
                 it exists and was written after revision `after`. "differs" waits until it is either changed or absent.
             after: The revision that "changed" and "differs" compare with, usually the `mod_revision` that you last saw.
-            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
+            timeout: Seconds to wait. 0 looks once. None does not mean forever: it uses the client's timeout, 5 seconds
+                by default.
 
         Returns:
             The key at the revision at which the condition holds, or None if it does not exist then.
@@ -933,7 +966,8 @@ class Verbs(Writes):
             until: The condition: "exists", "deleted", "changed" or "differs", as for `wait`.
             any: Return as soon as the condition holds for one of the keys, instead of for all.
             after: The revision that "changed" and "differs" compare with.
-            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
+            timeout: Seconds to wait. 0 looks once. None does not mean forever: it uses the client's timeout, 5 seconds
+                by default.
 
         Returns:
             The revision at which the condition holds, and all of the keys at that revision.
@@ -944,10 +978,40 @@ class Verbs(Writes):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         command = requests.wait(keys, until, any, after)
+        requests.check_number(timeout)
+        timeout_s, failure = self._timeout_s if timeout is None else timeout, None
+        if timeout_s > 0:
+            try:
+                return self._wait_for(keys, until=until, any=any, after=after, timeout=timeout)
+            except RaftKVError as error:
+                if not error.retryable or (requests.has_run_out(error) and timeout_s >= requests.SHORT_WAIT_S):
+                    raise
+                # The time may have been too short for an answer, or the error may name an outage that is long over.
+                failure = error
+        try:
+            look_s = None if failure is None else min(requests.SHORT_WAIT_S, self._timeout_s)
+            found = wait_result(self._wait(requests.look_once(command), look_s))
+        except RaftKVError as error:
+            raise failure or error from None
+        if not requests.is_wait_over(command, found.kvs):
+            raise requests.wait_timeout_error(command, timeout_s)
+        return found
+
+    def _wait_for(
+        self,
+        keys: Sequence[Bytes],
+        *,
+        until: Until = "exists",
+        any: bool = False,
+        after: Revision = 0,
+        timeout: float | None,
+    ) -> WaitResult:
+        """`wait_for` as one request that never outlasts its timeout, for callers that repeat it."""
+        command = requests.wait(keys, until, any, after)
         try:
             return wait_result(self._wait(command, timeout))
         except DeadlineExceeded as error:
-            raise requests.wait_timeout_error(error, keys, until) from None
+            raise requests.wait_timeout_error(command, self._timeout_s if timeout is None else timeout, error) from None
 
     def wait_prefix(self, prefix: Bytes, *, after: Revision = 0, timeout: float | None = None) -> KeyValue:
         """Wait until there is a key with a prefix. If there already is one, return at once.
@@ -955,7 +1019,8 @@ class Verbs(Writes):
         Args:
             prefix: The prefix.
             after: Consider only keys that were written after this revision. 0 considers all keys.
-            timeout: Seconds to wait. None does not mean forever: it uses the client's timeout, 5 seconds by default.
+            timeout: Seconds to wait. 0 looks once. None does not mean forever: it uses the client's timeout, 5 seconds
+                by default.
 
         Returns:
             One such key, with its value.
@@ -968,15 +1033,19 @@ class Verbs(Writes):
         requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
-        page = range_result(self._read(requests.first_written(prefix, after), False, timeout))
+        request_timeout = timeout if timeout_s >= requests.SHORT_WAIT_S else None
+        page = range_result(self._read(requests.first_written(prefix, after), False, request_timeout))
         if page.kvs:
             return page.kvs[0]
-        # The watch starts just after the revision of the read, so that no write in between is missed.
-        watch = self.watch(prefix=prefix, start_revision=max(after, page.revision) + 1, only="put", timeout=timeout)
-        try:
-            event = watch.poll(ends_at - monotonic())
-        finally:
-            watch.close()
+        event = None
+        if (left_s := ends_at - monotonic()) > 0:
+            # The watch starts just after the revision of the read, so that no write in between is missed.
+            start = max(after, page.revision) + 1
+            watch = self.watch(prefix=prefix, start_revision=start, only="put", timeout=request_timeout)
+            try:
+                event = watch.poll(left_s)
+            finally:
+                watch.close()
         if event is None:
             raise DeadlineExceeded(f"no key below {as_bytes(prefix)!r} was written within {timeout_s:.3g} s")
         return event.kv

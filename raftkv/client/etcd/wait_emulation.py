@@ -9,22 +9,23 @@ from typing import Any
 from raftkv.client.etcd.answers import watch_request
 from raftkv.client.etcd.messages import kv_items, read
 from raftkv.client.etcd.rpcs import Program
+from raftkv.client.sansio.requests import is_met, is_wait_over
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted
 from raftkv.wire.commands import OK, Answer, Command, KeyValueItems
 from raftkv.wire.etcd import kv_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import WATCH_CREATE
-from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_EXISTS
 
 
 class WaitEmulation:
     """The keys and the condition of one WAIT command."""
 
-    __slots__ = ("_all", "_condition", "_keys", "_revision")
+    __slots__ = ("_command", "_keys")
 
     def __init__(self, command: Command) -> None:
-        _, self._condition, self._all, self._keys, self._revision = command
+        self._command = command
+        self._keys: list[bytes] = command[3]
 
     def read_keys(self, revision: Revision = 0) -> Program:
         """Read all keys at one revision, and return [OK, revision, key-values].
@@ -43,8 +44,7 @@ class WaitEmulation:
 
     def is_over(self, seen: Answer) -> bool:
         """Whether the condition holds for these keys."""
-        met = map(self._is_met, seen[2])
-        return all(met) if self._all else any(met)
+        return is_wait_over(self._command, seen[2])
 
     def requests(self, seen: Answer) -> list[Any]:
         """Return one watch request per key, starting after the revision of `seen`."""
@@ -56,7 +56,7 @@ class WaitEmulation:
     def on_event(self, event: Any) -> Revision:
         """Return the revision at which to read the keys after this event, or 0 if it cannot fulfil the condition."""
         deleted = event.type == kv_pb2.Event.DELETE
-        return int(event.kv.mod_revision) if self._is_met(None if deleted else kv_items(event.kv)) else 0
+        return int(event.kv.mod_revision) if is_met(self._command, None if deleted else kv_items(event.kv)) else 0
 
     def answer_of(self, event: Any) -> Answer | None:
         """Return the answer if the event alone provides it, which is so for a wait on a single key."""
@@ -64,11 +64,3 @@ class WaitEmulation:
             return None
         deleted = event.type == kv_pb2.Event.DELETE
         return [OK, event.kv.mod_revision, [None if deleted else kv_items(event.kv)]]
-
-    def _is_met(self, kv: KeyValueItems | None) -> bool:
-        if self._condition == UNTIL_EXISTS:
-            return kv is not None
-        if self._condition == UNTIL_DELETED:
-            return kv is None
-        written = kv is not None and kv[2] > self._revision
-        return written if self._condition == UNTIL_CHANGED else kv is None or written

@@ -1,10 +1,11 @@
 """Revokes the leases that a program still holds when it exits without closing its clients.
 
-This covers a normal end, an uncaught exception and sys.exit. Otherwise the program's locks would stay until their
-leases expire, and the restarted program would have to wait for them.
+This covers a normal end, an uncaught exception, sys.exit, and the orderly end of uvicorn. Otherwise the program's locks
+would stay until their leases expire, and the restarted program would have to wait for them.
 """
 
 import atexit
+import os
 import sys
 from time import monotonic
 from typing import Final, Protocol
@@ -22,6 +23,9 @@ class LeaseKeeper(Protocol):
 
 
 _holders: set[LeaseKeeper] = set()
+_exiting_process = 0
+"""The id of this process once it has begun to revoke its leases."""
+_wraps_raise_signal = False
 _has_finalizer = False
 """Whether the finalizer is registered in this child of multiprocessing.
 
@@ -39,6 +43,36 @@ def add(holder: LeaseKeeper) -> None:
         if parent_process() is not None:
             util.Finalize(None, _release_unless_used, exitpriority=-100)
             _has_finalizer = True
+    if "uvicorn" in sys.modules:
+        _release_before_own_signal()
+
+
+def _release_before_own_signal() -> None:
+    """Have the leases revoked when the program ends itself by `signal.raise_signal(SIGTERM)`.
+
+    uvicorn does that after its orderly shutdown, which skips the atexit handlers. A handler for SIGTERM would not help,
+    because uvicorn first restores the handler that it found at its start.
+    """
+    global _wraps_raise_signal
+    import signal
+
+    raise_signal = signal.raise_signal
+
+    def release_and_raise(number: int, /) -> None:
+        # Process 1 of a container survives a signal without a handler.
+        if number == signal.SIGTERM and signal.getsignal(number) is signal.SIG_DFL and os.getpid() != 1:
+            _release()
+        raise_signal(number)
+
+    if not _wraps_raise_signal:
+        _wraps_raise_signal = True
+        signal.raise_signal = release_and_raise
+
+
+def end_thread_if_exiting() -> None:
+    """End a daemon thread without a traceback if it has lost its lease only because the program exits."""
+    if _exiting_process == os.getpid():
+        raise SystemExit
 
 
 def discard(holder: LeaseKeeper) -> None:
@@ -47,6 +81,8 @@ def discard(holder: LeaseKeeper) -> None:
 
 
 def _release() -> None:
+    global _exiting_process
+    _exiting_process = os.getpid()
     ends_at = monotonic() + REVOKE_S
     for holder in list(_holders):
         try:

@@ -16,8 +16,9 @@ from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace
 from raftkv.client.recipes.base.key_queue import newest
-from raftkv.client.recipes.base.names import prefix_of, printable, process_name
+from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
@@ -89,9 +90,9 @@ class AsyncBarrier(PickledByArguments):
             NotAcquired: The barrier did not open in time.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        if timeout == 0 and not await self.is_closed():
-            return
         deadline = Deadline(timeout)
+        if deadline.is_short and not await self.is_closed():
+            return
         wait = partial(wait_keys, self._kv, [self._name], until="deleted", deadline=deadline)
         if await through_outages(self._kv, deadline, f"barrier {printable(self._name)!r}", wait) is None:
             raise NotAcquired(f"barrier {printable(self._name)!r} did not open in time", details={"name": self._name})
@@ -312,7 +313,9 @@ class AsyncDoubleBarrier(AsyncParticipant):
 
     async def _wait_for_all(self, lease: LeaseHandle, deadline: Deadline) -> bool:
         """Write `ready` if all participants are present, or else wait for it. Returns False at the deadline."""
-        (found,) = await read(self._kv, Range(prefix=self._members, count_only=True))
+        found, ready = await read(self._kv, Range(prefix=self._members, count_only=True), Get(self._ready))
+        if ready.kvs:
+            return True
         if found.count >= self._count:
             await self._kv.txn().if_(missing(self._ready)).then(Put(self._ready, "")).else_(Get(self._ready)).commit()
             return True

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTuple, TypeVar, cast
 
+from raftkv.client.process import at_exit
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
 from raftkv.client.recipes.base.holding import TTL_S, AsyncFencedRecipe, OwnerPlace
@@ -23,7 +24,7 @@ from raftkv.client.recipes.lock import LockQueue
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, FencingTokenStale, LockLost, RaftKVError
+from raftkv.errors import ClientClosed, Compacted, FencingTokenStale, LockLost, RaftKVError
 
 T = TypeVar("T")
 
@@ -43,12 +44,17 @@ class Leader(NamedTuple):
     value: bytes
     revision: Revision
 
+    @property
+    def text(self) -> str:
+        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.value.decode()
+
 
 class AsyncElection(AsyncFencedRecipe):
     """An election of one leader among many candidates; made by `kv.election(name)`.
 
-    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard` and
-    `lost`, like the holder of a lock.
+    Tasks or threads can share the object, and each of them is then a candidate. The leader has `token`, `guard`,
+    `lost`, `at_risk` and `check`, like the holder of a lock.
     """
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
@@ -127,6 +133,7 @@ class AsyncElection(AsyncFencedRecipe):
         Raises:
             TypeError: `work` is the wrong kind of function for this client, or a generator function.
             LockLost: The lease that was passed as `lease=` was lost.
+            ClientClosed: The client was closed. That is how another thread ends this call.
             RaftKVError: The cluster has never been reached, or has refused the call.
 
         Examples:
@@ -139,7 +146,11 @@ class AsyncElection(AsyncFencedRecipe):
         """
         log = OutageLog(f"campaigning again for {self._what}")
         while True:
-            await self.campaign(value)
+            try:
+                await self.campaign(value)
+            except ClientClosed:
+                at_exit.end_thread_if_exiting()
+                raise
             owner, place = self._held()
             try:
                 result = await self._until_lost(work, place)
@@ -157,7 +168,8 @@ class AsyncElection(AsyncFencedRecipe):
                     return result
             if not place.lease.is_own:
                 place.lease.check()
-            if was_lost:
+            at_exit.end_thread_if_exiting()
+            if was_lost and not self._kv._is_closed:
                 warn("%s was lost: campaigning again", self._what)
 
     async def _until_lost(self, work: Callable[[], Awaitable[T]], place: OwnerPlace) -> T:
@@ -231,7 +243,7 @@ class AsyncElection(AsyncFencedRecipe):
             NotHeld: The caller has not won the election through this object.
             LockLost: Leadership had been lost before, so another candidate may have led meanwhile.
         """
-        await self._release(*self._held())
+        await self._release(*self._held(to_release=True))
 
     async def leader(self) -> Leader | None:
         """Ask the cluster who leads now.

@@ -1,23 +1,27 @@
 """Follow: a local copy of the keys with a prefix, as a mapping that stays current.
 
 The keys are read at one revision and watched from the next, so no change is missed. If the history that the watch needs
-is compacted, as after a long outage, the keys are read again and the difference is reported.
+is compacted, or no member has served the watch for a while, the keys are read again and the difference is reported.
 
 `_Copy` does this for both clients, in one process and on one cluster. A mapping needs a new `_Copy` after a fork, and
 after raftkv.testing has moved its client. The two public classes differ in how they start, wait and end.
 """
 
+import sys
 from contextlib import suppress
 from typing import (
     TYPE_CHECKING,
     Any,
     AsyncIterator,
+    Final,
     Generator,
     ItemsView,
     Iterator,
     Mapping,
     Self,
+    TypeVar,
     ValuesView,
+    overload,
 )
 
 from raftkv.client.process import fork
@@ -25,14 +29,23 @@ from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.recipes.base.adapter import ClientOperations, blocking, new_event, run, start
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import through_outages
-from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.base.outages import is_temporary, through_outages
+from raftkv.client.recipes.base.text_keys import Key, KeyDict, KeySet
+from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
-from raftkv.errors import ClientClosed, Compacted, InvalidRequest
+from raftkv.errors import ClientClosed, ClusterMismatch, Compacted, InvalidRequest, ProtocolError, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch
+    from raftkv.client.sansio.watch_state import WatchBatch
+
+STALE_AFTER_S: Final = 2.0
+"""A copy is no longer current when its watch has had no member for this long. A change of leader takes less."""
+FORKED_READ_S: Final = 0.5
+"""How long the first use in a forked child waits for the cluster before it makes do with the parent's values."""
+
+Default = TypeVar("Default")
 
 
 class _Reader:
@@ -57,6 +70,8 @@ class _Copy:
         self.generation = fork.generation()
         self.values: dict[bytes, bytes] = {}
         self.revision: Revision = 0
+        """0 before the first read, and while `values` is being changed."""
+        self.is_current = False
         self.readers: list[_Reader] = []
         self.lock = SignalSafeLock()
         self.watch: AsyncWatch | None = None
@@ -65,7 +80,7 @@ class _Copy:
         self.is_closed = False
 
     @property
-    def is_current(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether this copy belongs to this process, and to the cluster that its client uses now."""
         is_moved = self._has_left_cluster or self._factory is not _factory_of(self._client)
         return self.generation == fork.generation() and not is_moved
@@ -86,50 +101,90 @@ class _Copy:
             self._has_left_cluster = True  # this copy stays outdated even if the client moves back
             raise ClientClosed(f"{self._what} were followed on another cluster than the client is on now")
 
-    async def start(self) -> None:
-        """Read the keys, and start the task or thread that keeps them current."""
-        await self._read()
+    async def start(self, former: "_Copy | None") -> None:
+        """Read the keys, and start the task or thread that keeps them current.
+
+        If the `former` copy is that of the parent process, its values serve while the cluster is unavailable.
+        """
+        is_inherited = former is not None and former._can_be_inherited_by(self)
+        if former is not None and is_inherited:
+            self.values, self.revision = dict(former.values), former.revision
+        outage = None
+        try:
+            await self._read(FORKED_READ_S if is_inherited else None)
+        except RaftKVError as error:
+            if not (is_inherited and is_temporary(error)):
+                raise
+            outage = error
         # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
         # in the middle of an import by another thread would leave the child with half of a module.
         await self._kv.watch(prefix=self._prefix).__aexit__(None, None, None)
-        self.task = start(self._kv, self._follow(), "raftkv-follow")
+        self.task = start(self._kv, self._follow(outage), "raftkv-follow")
 
-    async def _read(self) -> None:
+    def _can_be_inherited_by(self, child: "_Copy") -> bool:
+        is_of_parent = self.generation != child.generation and self._factory is child._factory
+        # The revision is 0 if the fork has interrupted a change.
+        return is_of_parent and self.revision > 0 and self.error is None and not self._has_left_cluster
+
+    async def _read(self, timeout: float | None = None) -> None:
         """Replace the copy by the current keys. A known key that the read does not return counts as deleted."""
-        found = await self._kv.range(prefix=self._prefix)
+        if self.is_closed:
+            return
+        found = await self._kv.range(prefix=self._prefix, timeout=timeout)
         self._check_cluster()
         changes: dict[bytes, bytes | None] = dict.fromkeys(self.values)
         changes.update((kv.key, kv.value) for kv in found.kvs)
         self._apply(changes, found.revision)
+        self.is_current = True
 
-    async def _follow(self) -> None:
+    async def _follow(self, outage: RaftKVError | None) -> None:
         try:
             while not self.is_closed:
+                if outage is not None:
+                    await self._read_again(outage)
                 try:
-                    await through_outages(self._kv, Deadline(None), self._what, self._receive)
-                except Compacted:
-                    await through_outages(self._kv, Deadline(None), self._what, self._read)
+                    await self._receive()
+                except RaftKVError as error:
+                    # The last two can be the errors of a single member. If they are not, the read raises them.
+                    if not (is_temporary(error) or isinstance(error, (Compacted, ProtocolError, ClusterMismatch))):
+                        raise
+                    outage = error
         except Exception as error:  # such as a closed client, or a permission that was revoked
             if not self.is_closed:
                 self.error = error
         finally:
+            self.is_current = False
             self._wake_readers()
 
+    async def _read_again(self, cause: RaftKVError) -> None:
+        """Read the keys as soon as the cluster answers. An outage gets one line in the log."""
+        self.is_current = False
+        deadline = Deadline(None)
+        deadline.log = OutageLog(f"{self._what} are not current, and keep their last values")
+        if not isinstance(cause, Compacted):
+            deadline.log.on_failure(cause)
+        await through_outages(self._kv, deadline, self._what, self._read)
+
     async def _receive(self) -> None:
-        """Apply changes until the watch is closed. A watch that has started survives outages by itself."""
-        watch = self.watch = self._kv.watch(prefix=self._prefix, start_revision=self.revision + 1)
+        """Apply changes until the watch is closed. Raises the error of an outage that outlasts STALE_AFTER_S."""
+        watch = self.watch = self._kv.watch(
+            prefix=self._prefix, start_revision=self.revision + 1, reconnect_timeout=STALE_AFTER_S
+        )
         self._check_cluster()
+        if self.is_closed:  # another thread has closed the previous watch
+            return
         async with watch:
-            if self.is_closed:  # another thread has closed the previous watch
-                return
             async for batch in watch.batches():
-                changes = {event.key: event.value if event.type == "put" else None for event in batch.events}
-                self._apply(changes, batch.revision)
+                self.apply_batch(batch)
+
+    def apply_batch(self, batch: "WatchBatch") -> None:
+        self._apply({event.key: event.value if event.type == "put" else None for event in batch.events}, batch.revision)
 
     def _apply(self, changes: Mapping[bytes, bytes | None], revision: Revision) -> None:
         """Update the copy and wake the readers. In `changes`, the value of a deleted key is None."""
         with self.lock:
             changed = {key: value for key, value in changes.items() if self.values.get(key) != value}
+            self.revision = 0
             for key, value in changed.items():
                 if value is None:
                     del self.values[key]
@@ -166,7 +221,7 @@ class _Copy:
         # The updates have just stopped, and `clear` may have erased the last wake-up.
         if self.is_closed or self.error is not None:
             reader.has_changes.set()
-        return keys
+        return KeySet(map(Key, keys))
 
     def remove_reader(self, reader: _Reader) -> None:
         # Without the lock, because the garbage collector ends an abandoned iteration in any thread and at any time.
@@ -196,13 +251,49 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
     @property
     def revision(self) -> Revision:
         """The revision of the cluster that the mapping shows at the moment."""
-        return self._live_copy().revision
+        shown = self._live_copy()
+        with shown.lock:
+            return shown.revision
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the mapping follows the cluster. It raises no error, so that a health check can use it.
+
+        It turns False a few seconds after an outage has begun, which the logger `raftkv.client` reports once. The
+        mapping then keeps its last values until it has caught up. It is also False if a lookup would raise an error.
+        """
+        try:
+            return self._live_copy().is_current
+        except RaftKVError:
+            return False
+
+    @overload
+    def get_text(self, key: Bytes, default: None = None) -> str | None: ...
+
+    @overload
+    def get_text(self, key: Bytes, default: Default) -> str | Default: ...
+
+    def get_text(self, key: Bytes, default: Any = None) -> Any:
+        """Look up a value as text.
+
+        Args:
+            key: The whole key, with the prefix.
+            default: What to return if the key does not exist.
+
+        Returns:
+            The value, decoded as UTF-8, or `default`.
+
+        Raises:
+            UnicodeDecodeError: The value is not UTF-8.
+        """
+        value = self.get(key)
+        return default if value is None else value.decode()
 
     def copy(self) -> dict[bytes, bytes]:
         """Take a snapshot of the mapping, for example to read several keys consistently.
 
         Returns:
-            A new dict with all keys and values at one revision. It is not updated.
+            A new dict with all keys and values at one revision. It is not updated, and also takes keys as text.
 
         Raises:
             InvalidRequest: The mapping is closed, or has not read its keys yet.
@@ -210,7 +301,7 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
         """
         shown = self._live_copy()
         with shown.lock:
-            return dict(shown.values)
+            return KeyDict(zip(map(Key, shown.values), shown.values.values(), strict=True))
 
     def __getitem__(self, key: Bytes) -> bytes:
         shown = self._live_copy()
@@ -249,7 +340,7 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
         return f"<{type(self).__name__} {printable(self._prefix)!r}{': closed' if self._is_closed else state}>"
 
     def _live_copy(self) -> _Copy:
-        """Return the current copy. Raises if it is no longer updated, so that no stale value passes for current."""
+        """Return the current copy. Raises if it will not be updated again."""
         shown = self._current()
         if shown is None and not self._is_closed:
             shown = self._start_at_use()
@@ -261,7 +352,7 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
 
     def _current(self) -> _Copy | None:
         copies = self._copies
-        return copies[-1] if copies and copies[-1].is_current else None
+        return copies[-1] if copies and copies[-1].is_usable else None
 
     def _start_at_use(self) -> _Copy:
         """Called when a use finds no current copy. The asyncio client cannot read the keys here, so it raises."""
@@ -275,7 +366,7 @@ class _Following(PickledByArguments, Mapping[Bytes, bytes]):
 
     async def _start(self) -> _Copy:
         started = _Copy(self._client, self._kv, self._prefix, self._what)
-        await started.start()
+        await started.start(self._copies[-1] if self._copies else None)
         running = [each for each in self._own_copies() if not each.is_closed and each.error is None]
         self._copies = [*running, started]
         return started
@@ -285,8 +376,25 @@ class AsyncFollow(_Following):
     """A read-only mapping of the keys with a prefix that stays current; made by `kv.follow(prefix)`.
 
     The mapping has to be awaited, or its block entered, before it is used. Keys can be looked up as text or bytes. A
-    lookup sends no request. During an outage, the mapping keeps its last values.
+    lookup sends no request. During an outage, the mapping keeps its last values, and `is_current` is False. The updates
+    end when the mapping is closed, or when the program drops it.
     """
+
+    def __del__(self) -> None:
+        with suppress(
+            AttributeError, RuntimeError, TypeError
+        ):  # `__init__` has failed, or the loop or Python has ended
+            for each in self._own_copies():
+                each.is_closed = True
+                each.task.get_loop().call_soon_threadsafe(each.task.cancel)  # the collector can run in any thread
+
+    def _current(self) -> _Copy | None:
+        """Also apply the changes that have arrived, without waiting for the turn of the task that does so."""
+        shown = super()._current()
+        if shown is not None and shown.watch is not None:
+            for batch in shown.watch._received():
+                shown.apply_batch(batch)
+        return shown
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -345,14 +453,23 @@ class Follow(_Following):
     """A read-only mapping of the keys with a prefix that stays current; made by `kv.follow(prefix)`.
 
     The first use reads the keys. After that, a lookup sends no request. Keys can be looked up as text or bytes. During
-    an outage, the mapping keeps its last values. All threads can use it, and so can a forked child, which reads the
-    keys again.
+    an outage, the mapping keeps its last values, and `is_current` is False. All threads can use it, and so can a forked
+    child, which begins with its parent's values. The updates end when the mapping is closed, or when the program drops
+    it.
     """
 
     def __init__(self, kv: object, prefix: Bytes) -> None:
         super().__init__(blocking(kv), prefix)
         self._client = kv
         self._starting: dict[int, SignalSafeLock] = {}  # by process; setdefault is atomic between threads
+        self._failure: RaftKVError | None = None
+        """The error of the last read that has failed to start a copy."""
+
+    def __del__(self) -> None:
+        with suppress(AttributeError, TypeError):  # `__init__` has failed, or uWSGI has ended the interpreter's modules
+            # At the end of Python, a daemon thread may have stopped while it held a lock that `close` needs.
+            if not sys.is_finalizing():
+                self.close()
 
     def __enter__(self) -> Self:
         self._live_copy()
@@ -394,8 +511,17 @@ class Follow(_Following):
 
     def _start_at_use(self) -> _Copy:
         """Start a copy at the first use in a process or on a cluster. A forked child lacks the parent's thread."""
+        earlier_failure = self._failure
         with self._starting.setdefault(fork.generation(), SignalSafeLock()):
-            shown = self._current() or run(self._start())
+            shown = self._current()
+            if shown is None and self._failure is not None and self._failure is not earlier_failure:
+                raise self._failure  # this thread has waited for that read, so it shares the result
+            try:
+                shown = shown or run(self._start())
+            except RaftKVError as error:
+                self._failure = error
+                raise
+            self._failure = None  # its traceback refers to this object, which could then not be dropped
             for each in self._own_copies():
                 # End all copies if another thread has closed the mapping. Otherwise keep an older copy only while it
                 # has readers: an iteration stays on its cluster, as a watch does.

@@ -9,7 +9,7 @@ recognised by their wake-up key.
 """
 
 from functools import partial
-from typing import Any, AsyncIterator, Final, Iterable, NamedTuple, Sequence
+from typing import Any, AsyncIterator, Final, Iterable, NamedTuple, Self, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace, PlacesByOwner
@@ -17,6 +17,7 @@ from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
 from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
@@ -47,16 +48,26 @@ class GroupMember(NamedTuple):
     value: bytes
     joined: Revision
 
+    @property
+    def text(self) -> str:
+        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.value.decode()
+
 
 class AsyncGroup(AsyncParticipant):
     """A group of processes; made by `kv.group(name)`.
 
     Each member needs an object of its own. `members` and `changes` also work without `join`.
+
+    The object is a member for the length of its `with` block. Call `join` before the block to choose the member's name
+    and value. Otherwise the block joins with a random name, and a `join` inside it replaces that membership.
     """
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
         super().__init__(kv, name, "the membership in group", ttl, None, lease)
         self._holdings = PlacesByOwner(lambda: None)  # the object is the member, whichever task or thread calls it
+        self._is_unnamed = False
+        """Whether a `with` block has joined, and not the program."""
 
     async def join(self, value: Bytes = b"", *, member: Bytes = b"") -> bytes:
         """Join the group, and stay a member until `leave` or the loss of the lease.
@@ -76,6 +87,8 @@ class AsyncGroup(AsyncParticipant):
             LockLost: The lease that was passed as `lease=` was lost.
             RaftKVError: The cluster has never been reached, or has refused the call.
         """
+        if self._is_unnamed:
+            await self.leave()
         # The random name must not begin with the lease id, or a lock of the same name would wait for this key.
         name = as_bytes(member) or (nonce() + nonce()).encode()
         await self._take(None, Deadline(None), partial(self._join, name, value))
@@ -124,7 +137,19 @@ class AsyncGroup(AsyncParticipant):
         Raises:
             NotHeld: This object has not joined the group.
         """
+        self._is_unnamed = False
         await self._leave(*self._held())
+
+    async def __aenter__(self) -> Self:
+        if self._holdings.of(None) is None:
+            await self.join()
+            self._is_unnamed = True
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        self._is_unnamed = False
+        if (place := self._holdings.of(None)) is not None:
+            await self._leave(None, place, waits=not is_interrupt(error))
 
     async def members(self) -> list[GroupMember]:
         """Ask the cluster for the members of the group.

@@ -5,12 +5,16 @@ key right before its own, so a release wakes one waiter and nobody reads the who
 last writer before it. The create revision of the holder's key is the fencing token, which grows from holder to holder.
 The cluster refuses the writes of `guard` once that key is gone, even if a paused holder has not noticed the loss.
 
+A waiter whose time is over leaves only while an older entry still blocks it. So the oldest entry always becomes the
+holder, and nobody is refused because of a waiter that is about to leave.
+
 `blocking/lock.py` forwards to this file.
 """
 
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 
+from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import (
@@ -27,13 +31,15 @@ from raftkv.client.recipes.base.key_queue import (
     newest_entries,
     oldest_entry,
 )
-from raftkv.client.recipes.base.names import printable, process_name
+from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.base.owners import current_task, process_name
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Put, missing
+from raftkv.client.sansio.txn import CreateRevision, Delete, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import LockLost, NotAcquired
+from raftkv.errors import LockLost, NotAcquired, RaftKVError
 
 if TYPE_CHECKING:
     import asyncio
@@ -93,6 +99,7 @@ class LockQueue:
         self._kv = kv
         self._prefix = prefix
         self._mark = mark
+        self._ignored_marks = {WRITER, READER, CANDIDATE} - _WAITS_FOR[mark]
         self._last_two = newest_entries(prefix, 2, keys_only=False)
 
     async def join(self, value: bytes | None, place: OwnerPlace, deadline: Deadline) -> None:
@@ -101,6 +108,9 @@ class LockQueue:
         Raises NotAcquired at the deadline, and LockLost if the key or its lease is gone.
         """
         lease, older, is_all_read, has_other_keys = place.lease, None, False, False
+        # A try looks before it joins. Otherwise a writer's failing try would turn away the readers behind it.
+        if deadline.timeout_s == 0 and not place.key and (first := await self._first_blocker()) is not None:
+            raise self._not_free(first, lease, deadline)
         key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
         if not place.token:
             # The same transaction reads the two newest entries, which are this key and the one before it. So an
@@ -118,12 +128,47 @@ class LockQueue:
             else:
                 raise LockLost(f"{lease.what}: its lease has ended")
         ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token, has_other_keys)
-        if not await self._wait_turn(key, place.token, ahead, lease, deadline):
-            holder = f": {printable(older.value)} holds it" if older is not None and is_all_read else ""
-            raise NotAcquired(
-                f"{lease.what} was not free within {deadline.timeout_s:g} s{holder}",
-                details={"name": self._prefix[:-1]},
-            )
+        if ahead is not None and not deadline.is_short:
+            await self._warn_of_own_hold(place)
+        while not await self._wait_turn(key, place.token, ahead, lease, deadline):
+            await self._give_up_if_blocked(place, deadline)
+            ahead = await self._entry_ahead(key, place.token)
+
+    async def _first_blocker(self) -> KeyValue | None:
+        """The oldest entry of a kind that this owner has to wait for."""
+        return (await oldest_entry(self._kv, self._prefix, self._ignored_marks))[0]
+
+    async def _give_up_if_blocked(self, place: OwnerPlace, deadline: Deadline) -> None:
+        """Delete the owner's key and raise NotAcquired, unless the oldest entry that blocked it has just gone."""
+        first = None
+        try:
+            first = await self._first_blocker()
+            if first is None or first.create_revision >= place.token:
+                return
+            is_blocked = CreateRevision(first.key) == first.create_revision
+            if not await self._kv.txn().if_(is_blocked).then(Delete(place.key)).commit():
+                return
+            place.key, place.token = b"", 0
+        except RaftKVError as error:
+            if not is_temporary(error):
+                raise
+            place.is_in_doubt = True  # the outage has begun only after the wait, so it is not the cause
+        raise self._not_free(first, place.lease, deadline)
+
+    def _not_free(self, blocker: KeyValue | None, lease: LeaseHandle, deadline: Deadline) -> NotAcquired:
+        holds = "holds it or waits for it" if self._mark == READER else "holds it"  # a writer may wait for readers
+        who = f": {printable(blocker.value)} {holds}" if blocker is not None and blocker.value else ""
+        return NotAcquired(
+            f"{lease.what} was not free within {deadline.timeout_s:g} s{who}", details={"name": self._prefix[:-1]}
+        )
+
+    async def _warn_of_own_hold(self, place: OwnerPlace) -> None:
+        """Warn if the waiter itself holds an entry of this queue, through another object."""
+        for key in owners.keys_of(place.owner, self._prefix):
+            entry = await self._kv.get_kv(key)
+            if entry is not None and is_entry(entry, self._prefix) and mark_of(key) not in self._ignored_marks:
+                owners.warn_of_own_hold(place.lease.what, entry.create_revision)
+                return
 
     async def _wait_turn(
         self, key: bytes, created: Revision, ahead: KeyValue | None, lease: LeaseHandle, deadline: Deadline
@@ -161,11 +206,9 @@ class AsyncLock(AsyncAcquirable):
     """A fair lock with a fencing token; made by `kv.lock(name)`.
 
     Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
-    unless the block has raised an exception itself. Tasks or threads can share the object, and each of them is then a
-    separate owner.
+    unless the block has raised an exception itself. Tasks, threads and the calls that a thread pool runs can share the
+    object, and each of them is then a separate owner.
     """
-
-    _held_advice = "a lock that it can acquire again needs reentrant=True"
 
     def __init__(
         self,
@@ -184,29 +227,9 @@ class AsyncLock(AsyncAcquirable):
         self._join = partial(LockQueue(kv, self._prefix, READER if shared else WRITER).join, as_bytes(owner) or None)
 
     @property
-    def at_risk(self) -> "asyncio.Event":
-        """An event that is set while a renewal of the lock's lease is overdue.
-
-        It is an early warning, which leaves the holder time to finish before the lock is lost.
-
-        Raises:
-            NotHeld: The lock was not acquired.
-        """
-        lease = self._held()[1].lease.kept
-        # A lease class of the program may have only the older name.
-        return lease.at_risk if hasattr(lease, "at_risk") else lease.doubt
-
-    doubt = at_risk
-    """The older name of `at_risk`."""
-
-    def check(self) -> None:
-        """Raise an error unless the lock is still held, as far as `valid_for` knows.
-
-        Raises:
-            LockLost: The lock is lost, or its lease may have expired.
-            NotHeld: The lock was not acquired.
-        """
-        self._owned().check()
+    def doubt(self) -> "asyncio.Event":
+        """The older name of `at_risk`."""
+        return self.at_risk
 
     async def locked(self) -> bool:
         """Ask the cluster whether any client holds the lock. In contrast, `held` is only about this object.
@@ -236,16 +259,20 @@ class AsyncLock(AsyncAcquirable):
 
     async def _acquire(self, owner: object, timeout: float | None) -> Revision:
         held = self._holdings.of(owner)
-        if held is None or not self._reentrant:
+        if held is None or not self._may_reenter(held):
             return await self._take(owner, Deadline(timeout), self._join)
         held.check()
         held.depth += 1
         return held.token
 
+    def _may_reenter(self, held: OwnerPlace) -> bool:
+        """With the blocking client, all tasks of an event loop are one owner. Only one of them may be inside."""
+        return self._reentrant and (held.task is None or held.task is current_task() or held.task.done())
+
     async def _try(self, owner: object, timeout: float | None) -> bool:
         held = self._holdings.of(owner)
         # Like threading.Lock, a non-blocking acquire by the holder returns False instead of raising an error.
-        if timeout is None and held is not None and not self._reentrant and not held.watch.is_lost:
+        if timeout is None and held is not None and not self._may_reenter(held) and not held.watch.is_lost:
             return False
         return await super()._try(owner, timeout)
 

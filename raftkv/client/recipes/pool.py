@@ -28,7 +28,7 @@ from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.pool_requests import Demands
-from raftkv.client.sansio.requests import LiveLease, renamed_argument
+from raftkv.client.sansio.requests import LiveLease, check_list, renamed_argument
 from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
@@ -740,6 +740,7 @@ class AsyncPool(PickledByArguments):
             "staleness_ms": milliseconds(staleness, "staleness"),
         }
         options |= {"max_wait_ms": milliseconds(max_wait, "max_wait"), "max_run_ms": milliseconds(max_run, "max_run")}
+        check_list(avoid, "avoid")
         if avoid:
             options["avoid"] = list(avoid)
         demands: dict[str, dict[str, int]] = {self._name: dict(demand)}
@@ -828,7 +829,9 @@ class AsyncPool(PickledByArguments):
 
     async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> Granted:
         """Wait for the grant. Raises NotAcquired and LockLost."""
-        if await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease) is None:
+        found = await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease)
+        # A grant that has come at the last moment is used. Others may have been refused because of it.
+        if found is None and await self._withdraw_waiting(name, lease):
             raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
         return await through_outages(self._kv, deadline, lease.what, partial(self._read_grant, name, lease))
 
@@ -853,14 +856,20 @@ class AsyncPool(PickledByArguments):
             except PermissionDenied:
                 pass  # a release needs fewer permissions than a revocation
         # The request on this lease is either still waiting or already granted.
-        waiting = await self._kv.get_kv(request_key(name))
-        if waiting is not None and waiting.lease == lease.id:
-            with suppress(FencingTokenStale):  # it was granted since the read
-                await self._kv._write(pool_requests.release(name), WITHDRAW_S)
-                return
+        if await self._withdraw_waiting(name, lease):
+            return
         granted = await self._kv.get_kv(grant_key(name))
         if granted is not None and granted.lease == lease.id:
             await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
+
+    async def _withdraw_waiting(self, name: str, lease: LeaseHandle) -> bool:
+        """End this call's request if it still waits. Returns whether it did."""
+        waiting = await self._kv.get_kv(request_key(name))
+        if waiting is not None and waiting.lease == lease.id:
+            with suppress(FencingTokenStale, PoolRequestNotFound):  # it was granted or dropped since the read
+                await self._kv._write(pool_requests.release(name), None)
+                return True
+        return False
 
 
 async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:

@@ -32,15 +32,7 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import (
-    PAUSE_S,
-    Expiring,
-    is_temporary,
-    pause,
-    release,
-    through_outages,
-    while_valid,
-)
+from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, pause, release, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_duration
@@ -155,13 +147,11 @@ def _touch(item: bytes) -> Operation:
     return Operation(put_keeping_value(item))
 
 
-async def free_claim(kv: ClientOperations, prefix: bytes, claim: bytes, ours: Compare, *, wakes: bool = True) -> bool:
-    """Delete a claim if the condition `ours` holds, and with `wakes` wake the workers. Returns whether it held."""
-    if wakes:
-        # A full cluster still accepts the delete without the wake-up, and the workers then find the item when they
-        # poll.
-        with suppress(NoSpace):
-            return (await kv.txn().if_(ours).then(Delete(claim), wake_workers(prefix)).commit()).succeeded
+async def free_claim(kv: ClientOperations, prefix: bytes, claim: bytes, ours: Compare) -> bool:
+    """Delete a claim if the condition `ours` holds, and wake the workers. Returns whether it held."""
+    # A full cluster still accepts the delete without the wake-up, and the workers then find the item when they poll.
+    with suppress(NoSpace):
+        return (await kv.txn().if_(ours).then(Delete(claim), wake_workers(prefix)).commit()).succeeded
     return (await kv.txn().if_(ours).then(Delete(claim)).commit()).succeeded
 
 
@@ -209,6 +199,7 @@ class AsyncClaim(AsyncClaimBase):
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
         super().__init__(lease, {claim: token})
+        self._void_reason: list[str] = []
         self._queue = queue
         if queue._dropped is None or queue._dropped.lease is not lease:
             queue._dropped = DroppedClaims(lease)
@@ -289,26 +280,22 @@ class AsyncClaim(AsyncClaimBase):
     """The older name of `nack`."""
 
     async def _return(self, delay: float, *, waits: bool) -> None:
-        """Delete the claim. With a `delay`, then put a placeholder claim that expires when the delay is over."""
+        """Delete the claim, or with a `delay` turn it into a placeholder that expires when the delay is over."""
         queue, delayed = self._queue, Expiring(delay)
+        if delay:
+            # A transaction cannot delete and put the same key. So the placeholder keeps the claim's create revision,
+            # and the cluster would still accept its guard. That harms nobody, but the worker expects a refusal.
+            self._void_reason.append("the item was returned to the queue")
 
         async def attempt(may_have_happened: bool) -> None:
-            was_held = await free_claim(queue.kv, queue._prefix, self._claim, self._is_ours, wakes=not delay)
+            if (left_s := delayed.valid_for) > 0:
+                was_held = await queue._delay(self._claim, self._is_ours, left_s)
+            else:
+                was_held = await free_claim(queue.kv, queue._prefix, self._claim, self._is_ours)
             if not was_held and not may_have_happened:
                 raise self._lost_error()
 
-        async def keep_claimed() -> None:
-            if (left_s := delayed.valid_for) > 0:
-                await queue._delay(self._item.key, self._claim, left_s)
-
         await self._give_up("return an item", attempt, waits=waits)
-        try:
-            await release(queue.kv, delayed, "delay an item", keep_claimed, waits=False)
-        except RaftKVError as error:
-            # After a temporary error the request is repeated in the background, and during the outage nobody can claim
-            # the item either.
-            if not is_temporary(error):
-                raise
 
     @property
     def _is_ours(self) -> Compare:
@@ -399,6 +386,10 @@ class AsyncQueue(AsyncWorkQueue):
         while True:
             yield await self.claim()
 
+    def __contains__(self, value: object) -> bool:
+        """Raise TypeError. Without this method, `in` would iterate over the queue, and so claim its items."""
+        raise TypeError("`in` does not work on a queue: search the result of its `items()`")
+
     @begins_block
     async def claim(self, timeout: float | None = None) -> AsyncClaim:
         """Claim the next item, and wait for one if there is none.
@@ -480,7 +471,7 @@ class AsyncQueue(AsyncWorkQueue):
         items = [self._item(kv, ()) for kv in found.kvs if self._is_item(kv)]
         return [item._replace(attempts=int(attempts.get(item.id, 0))) for item in items]
 
-    async def retry(self, item: bytes) -> bool:
+    async def retry(self, item: Bytes) -> bool:
         """Return a failed item to the queue, with its count of attempts reset.
 
         Args:
@@ -492,6 +483,7 @@ class AsyncQueue(AsyncWorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        item = as_bytes(item)
         return item_number(item) > 0 and await self._move(b"x/", b"i/", item)
 
     def _is_item(self, kv: KeyValue) -> bool:
@@ -531,7 +523,7 @@ class AsyncQueue(AsyncWorkQueue):
         """
         return (await self.kv.range(prefix=self._prefix + b"i/", count_only=True)).count
 
-    async def remove(self, item: bytes) -> bool:
+    async def remove(self, item: Bytes) -> bool:
         """Remove an item, whether it is waiting, claimed or failed. A worker that has claimed it loses its claim.
 
         Args:
@@ -543,6 +535,7 @@ class AsyncQueue(AsyncWorkQueue):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        item = as_bytes(item)
         if not item_number(item):
             return False
         for table, other in ((b"i/", b"c/"), (b"x/", b"n/")):
@@ -586,12 +579,14 @@ class AsyncQueue(AsyncWorkQueue):
         self._choice.on_claimed()
         return AsyncClaim(self, item._replace(value=found[0][0].value), claim, token, lease)
 
-    async def _delay(self, item: bytes, claim: bytes, seconds: float) -> None:
-        """Block an item for `seconds` with a claim on a lease that nobody renews, unless it is claimed already."""
-        lease = await reserve.grant(self.kv, seconds, ends_work=False, holds=True)
-        put = Put(claim, "delayed", lease=lease.id)
-        if not (await self.kv.txn().if_(exists(item), missing(claim)).then(put).commit()).succeeded:
-            await self.kv.lease_revoke(lease.id)
+    async def _delay(self, claim: bytes, ours: Compare, seconds: float) -> bool:
+        """Move a claim to a lease of `seconds` that nobody renews, if `ours` holds. Returns whether it held."""
+        lease = await reserve.grant(self.kv, seconds, ends_work=True)
+        move = self.kv.txn().if_(ours).then(Put(claim, "delayed", lease=lease.id))
+        if (await reserve.commit(self.kv, move, ends_work=True)).succeeded:
+            return True
+        await self.kv.lease_revoke(lease.id)
+        return False
 
     async def _withdraw_claim(self, lease: LeaseHandle, claim: bytes, ours: Compare) -> None:
         """Delete a claim that may exist although the call of `claim` has failed.

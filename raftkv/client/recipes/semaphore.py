@@ -1,9 +1,9 @@
 """Semaphore: a limited capacity that is shared by weight. The highest priority goes first, then the oldest waiter.
 
-A waiter has a key under `NAME/q/` and a holder under `NAME/h/`, both on the owner's lease. Only the head of the queue
-may enter, once its weight fits, so small requests cannot starve a large one. A waiter waits for the entry before it,
-and the head waits for any holder to leave. The create revision of the key under `h/` is the fencing token, so tokens
-grow in the order in which holders entered.
+A waiter has a key under `NAME/q/` and a holder under `NAME/h/`, both on the owner's lease. A waiter may enter only if
+its weight fits beside those of all waiters ahead of it, so small requests cannot starve a large one. A waiter waits for
+the entry before it, and the head waits for any holder to leave. The create revision of the key under `h/` is the
+fencing token, so tokens grow in the order in which holders entered.
 
 `blocking/semaphore.py` forwards to this file.
 """
@@ -11,11 +11,12 @@ grow in the order in which holders entered.
 import json
 from typing import Any, NamedTuple
 
+from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import delete_overwritten, entries_before, is_entry, is_overwritten
-from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
@@ -27,6 +28,11 @@ from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0
 SHORT_QUEUE = 20  # a semaphore with at most this many keys is read in one request
+TURN_S = 0.1
+"""The time that a waiter gives each of those ahead of it to take a free share, even after its own timeout.
+
+If all entered at once, only one transaction of each round would succeed. The limit is for a waiter that has failed.
+"""
 
 
 class Entry(NamedTuple):
@@ -98,6 +104,17 @@ def blockers(status: SemaphoreStatus, key: bytes) -> tuple[bool, list[bytes]]:
     if status.used + status.waiting[0].weight <= status.capacity:
         return True, []
     return False, [entry.key for entry in status.held]
+
+
+def fitting_waiters(status: SemaphoreStatus, key: bytes) -> list[bytes]:
+    """The keys of the first waiters whose weights together fit into the free capacity, up to and including `key`."""
+    free, keys = status.capacity - status.used, list[bytes]()
+    for entry in status.waiting:
+        free -= entry.weight
+        if free < 0 or keys[-1:] == [key]:
+            break
+        keys.append(entry.key)
+    return keys
 
 
 def _capacity(limit: KeyValue) -> int:
@@ -215,6 +232,9 @@ class AsyncSemaphore(AsyncAcquirable):
     async def _join(self, place: OwnerPlace, deadline: Deadline) -> None:
         """Join the queue and wait for a share. Raises NotAcquired and LockLost."""
         lease = place.lease
+        # A try looks before it joins. Otherwise a heavy one that fails would turn away the light ones behind it.
+        if deadline.timeout_s == 0 and not place.key and not self._has_room(await self.status()):
+            raise self._not_free(deadline)
         place.key = place.key or self._prefix + b"h/" + lease.new_name().encode()
         waiting, queued = self._waiting_key(place), 0
         if place.is_in_doubt:
@@ -229,12 +249,19 @@ class AsyncSemaphore(AsyncAcquirable):
             put = Put(waiting, self._value, lease=lease.id)
             done = await self._kv.txn().if_(missing(waiting)).then(put).else_(Get(waiting)).commit()
             queued = done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
-        place.token = await self._wait_turn(waiting, queued, place.key, lease, deadline)
+        place.token = await self._wait_turn(place, queued, deadline)
         if not place.token:
-            raise NotAcquired(
-                f"semaphore {self._name!r} did not have enough free capacity within {deadline.timeout_s:g} s",
-                details={"name": self._prefix[:-1]},
-            )
+            raise self._not_free(deadline)
+
+    def _has_room(self, status: SemaphoreStatus) -> bool:
+        """Whether the holders leave room for this object's weight."""
+        return status.used + self._weight <= status.capacity
+
+    def _not_free(self, deadline: Deadline) -> NotAcquired:
+        return NotAcquired(
+            f"semaphore {self._name!r} did not have enough free capacity within {deadline.timeout_s:g} s",
+            details={"name": self._prefix[:-1]},
+        )
 
     def _waiting_key(self, place: OwnerPlace) -> bytes:
         return self._prefix + b"q/" + place.key[len(self._prefix) + 2 :]
@@ -250,50 +277,78 @@ class AsyncSemaphore(AsyncAcquirable):
         finally:
             await super()._withdraw(place)
 
-    async def _wait_turn(
-        self, waiting: bytes, queued: Revision, holding: bytes, lease: LeaseHandle, deadline: Deadline
-    ) -> Revision:
+    async def _wait_turn(self, place: OwnerPlace, queued: Revision, deadline: Deadline) -> Revision:
         """Wait for a share, and return its fencing token, or 0 at the deadline. Raises LockLost."""
-        wake_up_key = self._prefix + b"bell"
+        lease, waiting = place.lease, self._waiting_key(place)
+        gives_way, has_warned = True, deadline.is_short
+        while True:
+            found = await self._read_at_turn(waiting, queued, lease, deadline)
+            status = semaphore_status(self._prefix, found)
+            _, ahead = blockers(status, waiting)
+            fitting = fitting_waiters(status, waiting)
+            entering = [key for key in fitting if key != waiting]
+            if entering and gives_way and self._has_room(status):
+                # Those waiters are about to enter, or to leave because their time is over.
+                turn = Deadline(TURN_S * len(entering))
+                gives_way = bool(await wait_keys(self._kv, entering[-1:], until="deleted", deadline=turn, lease=lease))
+            elif waiting in fitting:
+                if moved := await self._move(waiting, place.key, lease, status.revision):
+                    lease.check()
+                    return moved
+            elif deadline.has_passed:
+                return 0
+            else:
+                has_warned = has_warned or self._warn_of_own_shares(place, status)
+                await self._wait_for_change(found, ahead, status.waiting[0].key == waiting, lease, deadline)
+                gives_way = True
+
+    async def _read_at_turn(
+        self, waiting: bytes, queued: Revision, lease: LeaseHandle, deadline: Deadline
+    ) -> RangeResult:
+        """Read all keys of the semaphore. In a long queue, first wait for the predecessor or the deadline."""
         while True:
             found = await self._kv.range(prefix=self._prefix, limit=SHORT_QUEUE)
             if found.more:
                 # In a long queue, only the first waiter of each priority reads all keys. The others just wait for their
                 # predecessor.
-                before = await self._key_before(waiting, queued)
+                before = None if deadline.has_passed else await self._key_before(waiting, queued)
                 if before is not None:
                     keys, after = [before.key], before.mod_revision
-                    if await wait_keys(self._kv, keys, until="differs", after=after, deadline=deadline, lease=lease):
-                        continue
-                    return 0
+                    await wait_keys(self._kv, keys, until="differs", after=after, deadline=deadline, lease=lease)
+                    continue
                 found = await self._kv.range(prefix=self._prefix)
             # A holder's key that was overwritten is off its lease. Its weight no longer counts, but its guard would
             # still hold, so the key has to be deleted first.
-            if overwritten := [kv for kv in found.kvs if is_overwritten(kv, self._prefix + b"h/")]:
-                await delete_overwritten(self._kv, overwritten[0])
-                continue
-            status = semaphore_status(self._prefix, found)
-            fits, ahead = blockers(status, waiting)
-            if fits:
-                moved = await self._move(waiting, holding, lease, status.revision)
-                if moved:
-                    lease.check()
-                    return moved
-                continue
-            if status.waiting[0].key == waiting:
-                ahead = [*ahead, wake_up_key]  # a resize deletes this key to wake the head of the queue
-                if not any(kv.key == wake_up_key for kv in found.kvs):
-                    await self._kv.put_if_absent(wake_up_key, "")
-                    continue
-            recheck = deadline
-            if len(ahead) > WATCHED_MAX:
-                # One wait takes a limited number of keys. Whether another holder has left is checked every RECHECK_S.
-                ahead, recheck = ahead[-WATCHED_MAX:], deadline.at_most(RECHECK_S)
-            done = await wait_keys(
-                self._kv, ahead, until="differs", any=True, after=status.revision, deadline=recheck, lease=lease
-            )
-            if done is None and deadline.has_passed:
-                return 0
+            overwritten = next((kv for kv in found.kvs if is_overwritten(kv, self._prefix + b"h/")), None)
+            if overwritten is None:
+                return found
+            await delete_overwritten(self._kv, overwritten)
+
+    async def _wait_for_change(
+        self, found: RangeResult, ahead: list[bytes], is_head: bool, lease: LeaseHandle, deadline: Deadline
+    ) -> None:
+        """Wait until one of the keys `ahead` differs from what was `found`, or until the deadline."""
+        if is_head:
+            wake_up_key = self._prefix + b"bell"  # a resize deletes this key to wake the head of the queue
+            if not any(kv.key == wake_up_key for kv in found.kvs):
+                await self._kv.put_if_absent(wake_up_key, "")
+                return
+            ahead = [*ahead, wake_up_key]
+        if len(ahead) > WATCHED_MAX:
+            # One wait takes a limited number of keys. Whether another holder has left is checked every RECHECK_S.
+            ahead, deadline = ahead[-WATCHED_MAX:], deadline.at_most(RECHECK_S)
+        await wait_keys(
+            self._kv, ahead, until="differs", any=True, after=found.revision, deadline=deadline, lease=lease
+        )
+
+    def _warn_of_own_shares(self, place: OwnerPlace, status: SemaphoreStatus) -> bool:
+        """Warn if the waiter's own shares, held through other objects, leave it no room. Returns whether they do."""
+        keys = set(owners.keys_of(place.owner, self._prefix))
+        own = [entry for entry in status.held if entry.key in keys]
+        if not own or self._has_room(status._replace(held=own)):
+            return False
+        owners.warn_of_own_hold(self._what, own[0].created)
+        return True
 
     async def _key_before(self, waiting: bytes, queued: Revision) -> KeyValue | None:
         """The last waiter that came before `waiting` and has at least its priority. Raises LockLost."""

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge
+from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge, RaftKVError
 from raftkv.wire.commands import (
     APPEND,
     COMPACT,
@@ -100,6 +100,11 @@ _WAIT_CONDITIONS: Final[dict[str, int]] = {
     "differs": UNTIL_DIFFERS,
 }
 
+_NOT_YET: Final = "the condition did not hold before the deadline"
+"""A member's message when a wait times out."""
+SHORT_WAIT_S: Final = 1.0
+"""A shorter wait can end before a healthy member has answered. So its caller looks at the keys once more."""
+
 PAGE_KEYS: Final = 1000
 DEFRAGMENT_TIMEOUT_S: Final = 3600.0
 """Long enough to copy gigabytes. The client gives up much earlier on a member that stops answering pings."""
@@ -127,6 +132,12 @@ def check_number(seconds: float | None, name: str = "timeout") -> None:
         raise TypeError(f"{name} must be a number of seconds, not {seconds!r}") from None
     if seconds != seconds:
         raise InvalidRequest(f"{name} must be a number of seconds, not {seconds!r}")
+
+
+def check_list(items: object, name: str) -> None:
+    """Raise TypeError for a text where a list is expected. Python would take it for the list of its letters."""
+    if isinstance(items, (str, bytes)):
+        raise TypeError(f"{name} must be a list, not a single {type(items).__name__}: write [{items!r}]")
 
 
 def as_integer(number: Any, name: str) -> int:
@@ -363,10 +374,44 @@ def wait_values(prefix: bytes, joined_names: bytes) -> Command:
     return [WAIT_VALUES, prefix, joined_names]
 
 
-def wait_timeout_error(error: DeadlineExceeded, keys: Sequence[Bytes], until: Until) -> DeadlineExceeded:
-    """The error of a wait whose condition did not hold in time, with the condition in its text."""
-    what = repr(as_bytes(keys[0])) if len(keys) == 1 else f"{len(keys)} keys"
-    return DeadlineExceeded(f"timed out waiting for {what} ({until}): {error.message}", details=error.details)
+def look_once(command: Command) -> Command:
+    """A WAIT for the same keys that is answered at once: every key is either absent or was written after revision 0."""
+    return [WAIT, UNTIL_DIFFERS, True, command[3], 0]
+
+
+def is_wait_over(command: Command, kvs: Sequence[Sequence[Any] | None]) -> bool:
+    """Whether the condition of a WAIT holds for these key-values of its keys."""
+    met = (is_met(command, kv) for kv in kvs)
+    return all(met) if command[2] else any(met)
+
+
+def is_met(command: Command, kv: Sequence[Any] | None) -> bool:
+    """Whether one key fulfils the condition of a WAIT. None stands for a key that does not exist."""
+    condition, after = command[1], command[4]
+    if kv is None:
+        return condition in (UNTIL_DELETED, UNTIL_DIFFERS)
+    return bool(condition == UNTIL_EXISTS or (condition != UNTIL_DELETED and kv[2] > after))
+
+
+def has_run_out(error: RaftKVError) -> bool:
+    """Whether a WAIT has failed only because its condition did not hold in time. Anything else may be an outage.
+
+    A member has then answered so, or there is no answer because the client's own timer fired first.
+    """
+    answers = [*error.details.get("endpoints", {}).values()]
+    return isinstance(error, DeadlineExceeded) and (not answers or _NOT_YET in answers)
+
+
+def wait_timeout_error(command: Command, timeout_s: float, error: RaftKVError | None = None) -> DeadlineExceeded:
+    """The error of a wait whose time is over. `error` is that of its request, and is quoted if it shows an outage."""
+    keys, until = command[3], next(name for name, code in _WAIT_CONDITIONS.items() if code == command[1])
+    what = repr(keys[0]) if len(keys) == 1 else f"{len(keys)} keys"
+    cause = f"the condition did not hold within {max(timeout_s, 0):.3g} s"
+    # During a longer wait the client pings the member, so it would have noticed a silent one.
+    if error is not None and not (has_run_out(error) and timeout_s >= SHORT_WAIT_S):
+        cause = error.message
+    details = None if error is None else error.details
+    return DeadlineExceeded(f"timed out waiting for {what} ({until}): {cause}", details=details)
 
 
 def change_members(

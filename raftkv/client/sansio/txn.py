@@ -198,16 +198,31 @@ class Put(Operation):
 class Delete(Operation):
     """An operation of a transaction that deletes a key or a range of keys. Its response is a DeleteResult.
 
+    As in etcd, the same branch cannot also put a key of that range.
+
     Args:
         key: A single key, or the first key of a range.
         range_end: The end of the range, which is not included. Empty means `key` alone, and a zero byte all keys from
             `key` on.
+        prefix: Delete all keys with this prefix, instead of `key` and `range_end`. True treats `key` as the prefix, as
+            in a comparison.
         prev_kv: Also return the deleted keys with their values.
+
+    Raises:
+        InvalidRequest: Neither or both of `key` and `prefix` are given, or the prefix is empty.
     """
 
     __slots__ = ()
 
-    def __init__(self, key: Bytes, range_end: Bytes = b"", *, prev_kv: bool = False) -> None:
+    def __init__(
+        self, key: Bytes | None = None, range_end: Bytes = b"", *, prefix: Bytes | bool = False, prev_kv: bool = False
+    ) -> None:
+        if prefix is not False or key is None:
+            named = None if isinstance(prefix, bool) else prefix
+            if prefix is True:
+                key, named = None, key
+            key, range_end = requests.bounds(key, range_end or None, named)
+            requests.check_prefix(named or b"")
         self.command = requests.delete(key, range_end, prev_kv)
 
 
@@ -363,7 +378,7 @@ class Txn(Generic[Result_co]):
     def commit(self, *, timeout: float | None = None) -> Result_co:
         """Send the transaction, which the cluster applies atomically.
 
-        A failed comparison is not an error: check the result's `succeeded`. An unguarded transaction that only reads
+        A failed comparison is not an error: the result is then false. An unguarded transaction that only reads
         is a linearizable read, which needs no log entry and which any member can answer.
 
         Args:

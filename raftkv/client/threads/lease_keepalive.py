@@ -80,6 +80,9 @@ class Event(threading.Event):
         if self.is_inherited:
             raise fork.inherited_error(what)
 
+    def __bool__(self) -> bool:
+        return self.is_set()
+
     def is_set(self) -> bool:
         # This is `is_inherited` without its call, because each lock checks it several times.
         is_inherited = getpid() != fork.process_id or fork.noticed != self._generation

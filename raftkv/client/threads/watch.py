@@ -114,6 +114,9 @@ class Watch(ABC):
     def __iter__(self) -> Self:
         return self
 
+    def __contains__(self, value: object) -> bool:
+        raise TypeError("`in` does not work on a watch: it would consume the events, and wait for more")
+
     def __next__(self) -> Event:
         if (event := self.poll(FOREVER_S)) is None:
             raise StopIteration

@@ -278,7 +278,7 @@ class Backend(Chords):
         first_s = min(interval or 0.5, WAIT_S, deadline.remaining_s)
         if first_s > 0 and on_message is None:
             with suppress(*CONNECTION_ERRORS):
-                pair = self.kv.wait(self._prefix + self.get_key_for_task(task_id), timeout=first_s)
+                pair = self.kv._wait_for([self._prefix + self.get_key_for_task(task_id)], timeout=first_s).kvs[0]
                 meta = pair and self._meta_of(task_id, pair.value)
         if meta and meta["status"] in states.READY_STATES:
             self._cache[task_id] = meta
@@ -330,7 +330,7 @@ class Backend(Chords):
                 raise ResultTimeout("The operation timed out.")
             limit_s = max(0.001, min(WAIT_S if on_interval is None else interval or 0.5, deadline.remaining_s))
             try:
-                self.kv.wait_for(
+                self.kv._wait_for(
                     list(names.values())[:KEYS_MAX], until="changed", any=True, after=revision, timeout=limit_s
                 )
             except CONNECTION_ERRORS:

@@ -1,6 +1,14 @@
-"""A scheduler for `celery beat`: any number of instances run, one leads, and no run of a task is sent twice."""
+"""A scheduler for `celery beat`: any number of instances run, one leads, and no run of a task is sent twice.
+
+Below `PREFIX/beat/`, each application has the lock `apps/NAME/leader` and the last runs `apps/NAME/runs/ENTRY`.
+
+Versions up to 0.4 have one lock `leader` and one table `runs/` for all applications. A leader holds that lock as a
+reader and writes that table, too, so that old and new instances can run side by side during an upgrade.
+"""
 
 import json
+import sys
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 from urllib.parse import quote
@@ -8,7 +16,7 @@ from urllib.parse import quote
 from celery import beat
 from celery.utils.log import get_logger
 
-from raftkv import Lock
+from raftkv import Lock, Put
 from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, find_broker
 
@@ -24,6 +32,9 @@ class Scheduler(beat.Scheduler):
     One instance leads and sends the tasks. The times of the last runs are in the cluster, so when the leader fails,
     another instance continues after `lease_ttl` seconds (in `broker_transport_options`, 10 by default). A run is
     recorded before its task is sent, so it is never sent twice, but it is skipped if the leader fails in between.
+
+    Applications that share a cluster and a prefix are told apart by their names, as in `Celery("shop")`. The schedule
+    is that of `beat_schedule`; the schedules of django-celery-beat's database are not run.
 
     The scheduler uses the cluster of `broker_url` if that is raftkv, otherwise that of `result_backend`, otherwise that
     of the RAFTKV_ environment variables.
@@ -45,12 +56,25 @@ class Scheduler(beat.Scheduler):
             self.kv, prefix = find("")
         self._prefix = prefix + b"beat/"
         self._ttl_s = (app.conf.broker_transport_options or {}).get("lease_ttl", LEASE_TTL_S)
+        self._app_prefix = self._prefix + b"apps/" + quote(app.main or "__main__", safe="").encode() + b"/"
         self._lock: Lock | None = None
+        self._older_lock: Lock | None = None
+        self._awaited = ""
+        """The owner of the leader that this instance has last said that it waits for."""
         super().__init__(app, *args, **options)
 
     def setup_schedule(self) -> None:
         super().setup_schedule()
         self.schedule = self.data
+        configured = self.app.conf.beat_scheduler
+        is_other = isinstance(configured, str) and not configured.startswith(("celery.beat", "raftkv"))
+        if is_other or "django_celery_beat.models" in sys.modules:
+            logger.warning(
+                "beat: -S raftkv runs only the %d entries of beat_schedule, and not the schedules that %s has stored. "
+                "To run those on several hosts, start beat with that scheduler under `raftkv lock beat -- celery ...`",
+                len(self.schedule),
+                configured if is_other else "django-celery-beat",
+            )
 
     @property
     def info(self) -> str:
@@ -59,7 +83,7 @@ class Scheduler(beat.Scheduler):
     def tick(self, *args: Any, **options: Any) -> float:
         """Try to become the leader, and as the leader send one task that is due. Returns the seconds to sleep."""
         try:
-            if self._lock is not None and self._lock.lost.is_set():
+            if any(lock is not None and lock.lost.is_set() for lock in (self._lock, self._older_lock)):
                 self._resign()
             if self._lock is None and not self._lead():
                 return 0.0
@@ -82,36 +106,58 @@ class Scheduler(beat.Scheduler):
         super().close()
 
     def _lead(self) -> bool:
-        lock = self.kv.lock(self._prefix + b"leader", ttl=self._ttl_s)
-        try:
-            lock.acquire(WAIT_S)
-        except NotAcquired:
+        self._lock = self._acquire(self._app_prefix + b"leader", shared=False)
+        self._older_lock = self._lock and self._acquire(self._prefix + b"leader", shared=True)
+        if self._older_lock is None:
+            self._resign()
             return False
-        self._lock = lock
+        self._awaited = ""
         logger.info("beat: this instance leads")
         for name, entry in self.schedule.items():
-            stored = self.kv.get(self._key(name))
-            if stored is None:
+            if (state := self._last_run(name)) is None:
                 self._save(entry)  # so that a change of leader does not postpone the first run
             else:
-                state = json.loads(stored)
                 entry.last_run_at = datetime.fromisoformat(state["last_run_at"])
                 entry.total_run_count = state["total_run_count"]
         self._heap = None  # Celery rebuilds its heap from these times
         return True
 
+    def _acquire(self, name: bytes, *, shared: bool) -> Lock | None:
+        """Wait WAIT_S for a lock. If another instance keeps it, say so once for each holder, and return None."""
+        lock = self.kv.lock(name, ttl=self._ttl_s, shared=shared)
+        with suppress(NotAcquired):
+            lock.acquire(WAIT_S)
+            return lock
+        holder = next((each.owner.decode(errors="replace") for each in lock.queue()), self._awaited)
+        if holder != self._awaited:
+            self._awaited = holder
+            if shared:
+                why = "which has raftkv 0.4 or older, and excludes the beats of all applications with this prefix"
+            else:
+                app = f"the application {self.app.main!r}" if self.app.main else "all applications without a name"
+                why = f"which leads {app}; another application needs another name, as in Celery('NAME')"
+            logger.warning("beat: this instance sends nothing while it waits for %r, %s", holder, why)
+        return None
+
+    def _last_run(self, name: str) -> dict[str, Any] | None:
+        own, older = (json.loads(self.kv.get(key) or "null") for key in self._keys(name))
+        # Only an older version writes no `app`, and its record is then the newer one.
+        state: dict[str, Any] | None = older if older is not None and "app" not in older else own
+        return state
+
     def _save(self, entry: Any) -> None:
-        assert self._lock is not None, "only the leader sends tasks"
-        state = {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
-        self._lock.guard().put(self._key(entry.name), json.dumps(state))
+        assert self._lock is not None and self._older_lock is not None, "only the leader sends tasks"
+        last_run_at, app = entry.last_run_at.isoformat(), self.app.main
+        state = json.dumps({"last_run_at": last_run_at, "total_run_count": entry.total_run_count, "app": app})
+        guarded = self._lock.guard(self._older_lock.guard())
+        guarded.txn().then(*(Put(key, state) for key in self._keys(entry.name))).commit()
 
     def _resign(self) -> None:
-        lock, self._lock = self._lock, None
-        if lock is not None:
-            try:
+        locks, self._lock, self._older_lock = (self._older_lock, self._lock), None, None
+        for lock in filter(None, locks):
+            with suppress(RaftKVError):  # the lock was lost, or ends with its lease
                 lock.release()
-            except RaftKVError:
-                pass  # the lock was lost, or ends with its lease
 
-    def _key(self, name: str) -> bytes:
-        return self._prefix + b"runs/" + quote(name, safe="").encode()
+    def _keys(self, name: str) -> list[bytes]:
+        """The key of an entry's last run, and the one that older versions use."""
+        return [prefix + b"runs/" + quote(name, safe="").encode() for prefix in (self._app_prefix, self._prefix)]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv_cli.main import main
 from raftkv_cli.parse import GLOBAL_OPTIONS, bind_arguments, parse_args, verb_options
 from raftkv_cli.settings import checked_endpoints, resolve_settings
 from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
@@ -141,3 +142,8 @@ def test_options_win_over_the_environment_and_empty_variables_are_unset():
     assert (settings.endpoints, settings.cluster_name) == (("127.0.0.1:2379",), None)
     with pytest.raises(ValueError, match="--cluster-name is empty"):
         resolve_settings({"--cluster-name": ""}, {})
+
+
+def test_the_option_of_flock_for_waiting_gets_advice(capfd):
+    assert main(["lock", "x", "-w", "5", "--", "true"]) == 2
+    assert "did you mean --wait 5?" in capfd.readouterr().err

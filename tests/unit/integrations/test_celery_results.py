@@ -90,14 +90,14 @@ def test_a_failed_chord_raises_the_error_of_its_part(cluster, monkeypatch, state
     result = app.AsyncResult("body", parent=app.GroupResult("group", [app.AsyncResult("part")]))
     if state:
         app.backend.store_result("body", None, state)
-    wait = type(app.backend.kv).wait
+    wait = type(app.backend.kv)._wait_for
 
     def fail_and_wait(kv, *arguments, **named):
         app.backend.mark_as_failure("part", KeyError("model"))
         app.backend.mark_as_failure("body", ChordError("a part has failed"))
         return wait(kv, *arguments, **named)
 
-    monkeypatch.setattr(type(app.backend.kv), "wait", fail_and_wait)
+    monkeypatch.setattr(type(app.backend.kv), "_wait_for", fail_and_wait)
     with pytest.raises(KeyError):
         result.get(timeout=5)
 

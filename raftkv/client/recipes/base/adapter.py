@@ -200,6 +200,11 @@ class LeaseHandle:
         return self.kept.valid_for
 
     @property
+    def at_risk(self) -> "asyncio.Event":
+        """The lease's event. A lease class of the program may have only the older name."""
+        return self.kept.at_risk if hasattr(self.kept, "at_risk") else self.kept.doubt
+
+    @property
     def is_inherited(self) -> bool:
         """Whether this is a forked child of the process that holds the lease."""
         return getattr(self.lost, "is_inherited", False)
@@ -301,6 +306,11 @@ class SyncAdapter(PickledByArguments):
     def _was_reached(self) -> bool:
         """The value of the wrapped client's property."""
         return bool(self.kv._was_reached)
+
+    @property
+    def _is_closed(self) -> bool:
+        """The value of the wrapped client's attribute."""
+        return bool(self.kv._is_closed)
 
     @property
     def _finds_changes_quickly(self) -> bool:

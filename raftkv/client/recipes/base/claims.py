@@ -21,7 +21,7 @@ from raftkv.client.recipes.base.waiting import Deadline, check_reachable, check_
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
-from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, RaftKVError
+from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, NotHeld, RaftKVError
 
 if TYPE_CHECKING:
     import asyncio
@@ -147,6 +147,8 @@ class AsyncClaimBase:
 
     __reduce__ = refuse_pickle
     __repr__ = _shown
+    _void_reason: list[str] | None = None
+    """For a hold whose key can outlast it: a list that its guards share. They refuse all writes once it has a text."""
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision], *, has_timer: bool = True) -> None:
         """`keys` maps the keys of the hold to their create revisions, of which the first is the fencing token.
@@ -180,6 +182,36 @@ class AsyncClaimBase:
         """
         return self._watch.valid_for
 
+    @property
+    def at_risk(self) -> "asyncio.Event":
+        """An event that is set while a renewal of the lease of this claim or grant is overdue.
+
+        It is an early warning, which leaves the holder time to finish before the claim or grant is lost.
+        """
+        return self._lease.at_risk
+
+    @property
+    def held(self) -> bool:
+        """Whether the holder has not ended this claim or grant yet.
+
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
+        """
+        return self._is_open and not self._lease.is_inherited
+
+    def check(self) -> None:
+        """Raise an error unless this claim or grant still lasts, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The claim or grant is lost, or its lease may have expired.
+            NotHeld: The holder has ended it, or the caller is a forked child of the holder.
+        """
+        self._lease.check_process()
+        if not self._is_open:
+            raise NotHeld(f"{self._lease.what} has been released")
+        self._lease.check()
+        if self.valid_for <= 0:
+            raise LockLost(f"{self._lease.what} was taken away")
+
     def guard(self, kv: Any = None) -> "AsyncGuarded":
         """Make writes conditional on this claim or grant.
 
@@ -197,6 +229,8 @@ class AsyncClaimBase:
         guarded = self._lease.kv if kv is None else kv
         for key, token in self._keys.items():
             guarded = guarded.guarded(key, token)
+        if self._void_reason is not None:
+            getattr(guarded, "kv", guarded)._void_reasons += (self._void_reason,)  # `kv`: of a SyncAdapter
         return cast("AsyncGuarded", guarded)
 
     def _close(self) -> None:

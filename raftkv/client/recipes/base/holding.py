@@ -1,4 +1,4 @@
-"""The base of recipes in which a task or thread (the owner) holds a key on a lease, from acquisition to release.
+"""The base of recipes in which an owner (owners.py) holds a key on a lease, from acquisition to release.
 
 Locks, semaphores, elections, double barriers and groups differ only in how an owner writes its key and waits for its
 turn (key_queue.py). `AsyncParticipant._take` does the rest.
@@ -6,27 +6,17 @@ turn (key_queue.py). `AsyncParticipant._take` does the rest.
 `blocking/holding.py` forwards to this file.
 """
 
-import threading
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Final,
-    Literal,
-    NoReturn,
-    Self,
-    TypeVar,
-    overload,
-)
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Awaitable, Callable, Coroutine, Final, Literal, NoReturn, Self, TypeVar, overload
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
+from raftkv.client.recipes.base import owners
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
@@ -39,6 +29,7 @@ from raftkv.client.recipes.base.outages import (
     through_outages,
     while_valid,
 )
+from raftkv.client.recipes.base.owners import Thread, blocking_caller, current_task, program_frame
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
@@ -63,6 +54,8 @@ if TYPE_CHECKING:
     from raftkv.client.verbs import AsyncGuarded
 
 TTL_S: Final = 10.0
+BLOCKS_MAX: Final = 32
+"""How many enclosing blocks a context remembers. One that ends in another context is not removed."""
 
 T = TypeVar("T")
 
@@ -150,8 +143,12 @@ async def revoke(lease: LeaseHandle) -> None:
 class OwnerPlace:
     """One owner's place in a recipe: its key and the lease of that key, both while it waits and while it holds."""
 
-    def __init__(self, lease: LeaseHandle) -> None:
+    def __init__(self, lease: LeaseHandle, owner: object = None) -> None:
         self.lease = lease
+        self.owner = owner
+        self.thread = Thread.current()
+        self.task = current_task() if is_blocking(lease.kv) else None
+        """The task that has called the blocking client, if any."""
         self.key = b""
         """The owner's key, or b"" if it has none. It is set before the key is written."""
         self.token: Revision = 0
@@ -243,6 +240,10 @@ def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
     raise cls(f"{what} could not be acquired: {cause}", details=error.details) from error
 
 
+_enclosing: ContextVar[tuple[tuple["PlacesByOwner", OwnerPlace], ...]] = ContextVar("raftkv_blocks", default=())
+"""The `with` blocks that the caller is in, or in which its task was started, outermost first."""
+
+
 class PlacesByOwner:
     """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
 
@@ -251,14 +252,17 @@ class PlacesByOwner:
     `lost`, and the teardown of a test fixture. A caller that has tried cannot do so, because it would write and release
     under the token of another owner.
 
+    A task that was started inside a `with` block acts for that block alone. So it cannot use the token of the next
+    holder when it outlives the block.
+
     `caller_id` returns the identity of the calling task or thread.
     """
 
     def __init__(self, caller_id: Callable[[], object]) -> None:
         self.caller_id = caller_id
         self._held: dict[object, OwnerPlace] = {}
-        self._blocks: dict[object, int] = {}
-        """How many `with` blocks each owner is in."""
+        self._blocks: dict[object, list[FrameType | None]] = {}
+        """The `with` blocks that each owner is in, by the frames that have their statements."""
         self._owners: WeakSet[object] = WeakSet()
         """The tasks or threads that have tried to acquire something."""
 
@@ -284,23 +288,43 @@ class PlacesByOwner:
             return None
         return self._held.pop(owner, None)
 
-    def find(self) -> tuple[object, OwnerPlace] | None:
+    def find(self, *, to_release: bool = False) -> tuple[object, OwnerPlace] | None:
         """Return the caller and its place, or None if it holds nothing.
 
-        A caller that has never tried to acquire anything gets the only owner and its place, if there is exactly one.
+        A caller that has never tried to acquire anything gets the owner that it acts for, if there is just one.
         """
         caller = self.caller_id()
         held = self._held.get(caller)
         if held is not None:
             return caller, held
-        if len(self._held) != 1 or (caller is not None and caller in self._owners):
+        if caller is not None and caller in self._owners:
             return None
-        return next(iter(self._held.items()), None)
+        for holdings, place in reversed(_enclosing.get()):
+            if holdings is self:
+                return (place.owner, place) if self._held.get(place.owner) is place else None
+        places = list(self._held.copy().values())
+        if len(places) > 1:
+            places = self._likely_places(places, to_release=to_release)
+        return (places[0].owner, places[0]) if len(places) == 1 else None
+
+    def _likely_places(self, places: list[OwnerPlace], *, to_release: bool) -> list[OwnerPlace]:
+        """Choose among the places of several owners for a call of a pool that continues the work of an earlier call."""
+        frame = program_frame()
+        if in_block := [place for place in places if frame in self._blocks.get(place.owner, ())]:
+            return in_block  # a generator goes on inside its `with` block
+        left = [place for place in places if owners.is_ended_call(place.owner) and place.owner not in self._blocks]
+        # Releasing a lost place first never takes a lock from a holder that still works.
+        if lost := [place for place in left if place.watch.is_lost]:
+            return lost[:1] if to_release else []
+        # Django gives each request a pool with one thread. Otherwise, as with threading.Semaphore, any share will do.
+        in_thread = [place for place in left if place.thread is Thread.current()]
+        return (in_thread or left)[:1] if to_release else in_thread
 
     @property
     def who(self) -> str:
         """The end of the error message "... is not held by"."""
-        return "this thread or task, but by another one" if self._held else "this object"
+        advice = "; if several hold it at once, give each an object of its own" if len(self._held) > 1 else ""
+        return f"this thread or task, but by another one{advice}" if self._held else "this object"
 
     def add(self, owner: object, held: OwnerPlace) -> None:
         """Record the owner's place, and forget the places that were inherited from a parent process."""
@@ -316,20 +340,30 @@ class PlacesByOwner:
     def enter_block(self) -> None:
         """Record that a `with` block of the caller begins."""
         caller = self.caller_id()
-        self._blocks[caller] = self._blocks.get(caller, 0) + 1
+        self._blocks.setdefault(caller, []).append(program_frame())
+        # The calls of an executor's thread can share one context, so the next call would seem to be inside this block.
+        if (place := self._held.get(caller)) is not None and not owners.is_work_item(caller):
+            _enclosing.set((*_enclosing.get()[-BLOCKS_MAX:], (self, place)))
 
     def exit_block(self) -> tuple[object, OwnerPlace] | None:
         """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
 
-        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The block
-        is then attributed to an owner that has lost its place, or else to the first owner.
+        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The frame
+        of the `with` statement then identifies the block. A program that calls the two methods itself has no such
+        statement, so its block is attributed to an owner that has lost its place, or else to the first owner.
         """
         owner = self.caller_id()
         if owner not in self._blocks:
-            owner = min(self._blocks, key=self._exit_order, default=owner)
-        left = self._blocks.pop(owner, 1) - 1
-        if left:
-            self._blocks[owner] = left
+            frame, blocks = program_frame(), self._blocks.copy()
+            candidates = [each for each, frames in blocks.items() if frame in frames] or blocks
+            owner = min(candidates, key=self._exit_order, default=owner)
+        enclosing = _enclosing.get()
+        if own := [at for at, (holdings, place) in enumerate(enclosing) if holdings is self and place.owner is owner]:
+            _enclosing.set(enclosing[: own[-1]] + enclosing[own[-1] + 1 :])
+        frames = self._blocks.get(owner, [])
+        del frames[-1:]
+        if not frames:
+            self._blocks.pop(owner, None)
         held = self._held.get(owner)
         return None if held is None else (owner, held)
 
@@ -337,29 +371,6 @@ class PlacesByOwner:
         """The sort key for `exit_block`: 0 if the owner has lost its place, 1 if it holds it, 2 if it has none."""
         held = self._held.get(owner)
         return 2 if held is None else not held.watch.is_lost
-
-
-class Thread:
-    """The identity of a thread as an owner. Unlike a thread id, it is never reused for a later thread."""
-
-    _own = threading.local()
-
-    @classmethod
-    def current(cls) -> "Thread":
-        """The identity of the calling thread."""
-        own: Thread | None = getattr(cls._own, "thread", None)
-        if own is None:
-            own = cls._own.thread = cls()
-        return own
-
-
-def _current_task() -> object:
-    import asyncio
-
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # no loop runs yet: `asyncio.run(lock.acquire())`
-        return None
 
 
 class AsyncParticipant(PickledByArguments):
@@ -372,7 +383,6 @@ class AsyncParticipant(PickledByArguments):
     """See `enter_lease`."""
     _revokes_lost_lease = True
     """See `acquire_on_lease`."""
-    _held_advice = "make a second one"
 
     def __init__(
         self, kv: ClientOperations, name: Bytes, what: str, ttl: float, timeout: float | None, lease: Any
@@ -387,7 +397,16 @@ class AsyncParticipant(PickledByArguments):
         self._ttl = ttl
         self._timeout = timeout
         self._lease = lease
-        self._holdings = PlacesByOwner(Thread.current if is_blocking(kv) else _current_task)
+        self._holdings = PlacesByOwner(blocking_caller if is_blocking(kv) else current_task)
+
+    @property
+    def held(self) -> bool:
+        """Whether the caller has acquired the lock or the like through this object, and not released it.
+
+        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
+        """
+        found = self._holdings.find()
+        return found is not None and not found[1].lease.is_inherited
 
     @property
     def lost(self) -> "asyncio.Event":
@@ -413,9 +432,29 @@ class AsyncParticipant(PickledByArguments):
         """
         return self._held()[1].watch.valid_for
 
-    def _held(self) -> tuple[object, OwnerPlace]:
+    @property
+    def at_risk(self) -> "asyncio.Event":
+        """An event that is set while a renewal of the hold's lease is overdue.
+
+        It is an early warning, which leaves the holder time to finish before the hold is lost.
+
+        Raises:
+            NotHeld: The caller holds nothing through this object.
+        """
+        return self._held()[1].lease.at_risk
+
+    def check(self) -> None:
+        """Raise an error unless the hold still lasts, as far as `valid_for` knows.
+
+        Raises:
+            LockLost: The hold is lost, or its lease may have expired.
+            NotHeld: The caller holds nothing through this object.
+        """
+        self._owned().check()
+
+    def _held(self, *, to_release: bool = False) -> tuple[object, OwnerPlace]:
         """Return the owner and its place. Raises NotHeld if there is none."""
-        found = self._holdings.find()
+        found = self._holdings.find(to_release=to_release)
         if found is None:
             raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
         return found
@@ -439,7 +478,7 @@ class AsyncParticipant(PickledByArguments):
         deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
 
         async def acquire(lease: LeaseHandle) -> OwnerPlace:
-            place = OwnerPlace(lease)
+            place = OwnerPlace(lease, owner)
             try:
                 while True:
                     try:
@@ -461,6 +500,7 @@ class AsyncParticipant(PickledByArguments):
         try:
             if (lost := self._holdings.take_lost(owner)) is not None:
                 lost.watch.end()
+                owners.remove_hold(self._prefix, lost.key)
                 await through_outages(kv, deadline, what, lost.leave_lost)
             self._check_not_held(owner)
             place = await acquire_on_lease(
@@ -479,6 +519,7 @@ class AsyncParticipant(PickledByArguments):
         if not is_blocking(kv):
             place.watch  # noqa: B018 (creating the watch starts its timer)
         self._holdings.add(owner, place)
+        owners.add_hold(self._prefix, place.key, owner)
         return place.token
 
     async def _withdraw(self, place: OwnerPlace) -> None:
@@ -488,7 +529,7 @@ class AsyncParticipant(PickledByArguments):
     def _check_not_held(self, owner: object) -> None:
         if self._holdings.of(owner) is not None:
             raise InvalidRequest(
-                f"this thread or task already holds {self._what} through this object: {self._held_advice}"
+                f"this thread or task already holds {self._what} through this object: release it first"
             )
 
     async def _leave(self, owner: object, place: OwnerPlace, *, waits: bool = True) -> bool:
@@ -501,6 +542,7 @@ class AsyncParticipant(PickledByArguments):
             place.watch.end()
             was_lost |= place.watch.is_lost
         self._holdings.remove(owner)
+        owners.remove_hold(self._prefix, place.key)
         valid_until = monotonic() + valid_s
         # A missing key proves a loss only if the answer arrives while the lease is still valid. Later, the lease may
         # have expired during the release.
@@ -532,15 +574,6 @@ class AsyncFencedRecipe(AsyncParticipant):
     _reuses_lease = True
     _holders_table = b""
     """The part of the holders' keys that follows `NAME/`."""
-
-    @property
-    def held(self) -> bool:
-        """Whether the caller has acquired the lock, share or leadership through this object, and not released it.
-
-        This does not ask the cluster, and stays True after a loss, which `lost` reports. It is False in a forked child.
-        """
-        found = self._holdings.find()
-        return found is not None and not found[1].lease.is_inherited
 
     @property
     def token(self) -> Revision:
@@ -629,9 +662,9 @@ class AsyncAcquirable(AsyncFencedRecipe):
         lasts until the timeout, the call raises the error of the outage, such as Unreachable, instead of NotAcquired.
 
         Args:
-            timeout: Seconds to wait at most. None means no limit, and 0 acquires only what is free now. If the argument
-                is left out, the `timeout` of `kv.lock` or `kv.semaphore` applies. In an outage, the call can take the
-                client's `timeout` to fail, however short this one is.
+            timeout: Seconds to wait at most. None means no limit, and so does -1, as for threading.Lock. 0 acquires
+                only what is free now. If the argument is left out, the `timeout` of `kv.lock` or `kv.semaphore`
+                applies. In an outage, the call can take the client's `timeout` to fail, however short this one is.
             blocking: If False, do not wait, and return a bool as threading.Lock does. Leave `timeout` out then.
 
         Returns:
@@ -646,6 +679,7 @@ class AsyncAcquirable(AsyncFencedRecipe):
         """
         # The owner is the task that makes this call, even if asyncio.wait_for runs the coroutine in another task.
         owner = self._holdings.enter()
+        timeout = None if timeout == -1 else timeout
         return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
 
     async def release(self) -> None:
@@ -659,7 +693,7 @@ class AsyncAcquirable(AsyncFencedRecipe):
             NotHeld: The caller holds nothing through this object.
             LockLost: The lock or share had been lost before, so others may have held it meanwhile.
         """
-        await self._release(*self._held())
+        await self._release(*self._held(to_release=True))
 
     async def __aenter__(self) -> Self:
         await self.acquire()

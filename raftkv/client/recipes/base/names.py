@@ -1,7 +1,6 @@
-"""The names of recipes, of their owners and of their keys."""
+"""The names of recipes and of their keys."""
 
 import os
-from socket import gethostname
 
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.errors import InvalidRequest
@@ -18,11 +17,6 @@ def prefix_of(name: Bytes) -> bytes:
 def printable(name: Bytes) -> str:
     """A name as text, for messages."""
     return as_bytes(name).decode(errors="backslashreplace")
-
-
-def process_name() -> str:
-    """HOST:PID of this process, which is the default name of the owner of a lock or the like."""
-    return f"{gethostname()}:{os.getpid()}"
 
 
 def nonce() -> str:

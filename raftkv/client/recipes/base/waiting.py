@@ -12,7 +12,7 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
-from raftkv.client.sansio.requests import Bytes, Until, check_number
+from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, check_number, has_run_out
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreachable
 
@@ -21,8 +21,6 @@ SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 """Failures that follow each other within this time belong to one outage, which gets one line in the log."""
 CONFIRM_S: Final = 1.0
 """How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
-_NOT_YET: Final = "the condition did not hold before the deadline"
-"""A member's message when a wait times out. If the text ever differs, `wait_keys` merely makes one more read."""
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -90,6 +88,11 @@ class Deadline:
         return max(0.0, self._ends_at - monotonic())
 
     @property
+    def is_short(self) -> bool:
+        """Whether a wait can reach this deadline before a healthy member has answered, and so has to look once more."""
+        return self.timeout_s is not None and self.timeout_s < SHORT_WAIT_S
+
+    @property
     def has_passed(self) -> bool:
         return monotonic() >= self._ends_at
 
@@ -120,12 +123,9 @@ async def wait_keys(
     async def wait(wait_s: float) -> WaitResult:
         nonlocal is_in_doubt
         try:
-            return await kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
+            return await kv._wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
         except RaftKVError as error:
-            # After an ordinary timeout, a member has answered _NOT_YET, or there is no answer because the client's own
-            # timer fired first. Anything else may be an outage.
-            answers = [*error.details.get("endpoints", {}).values()]
-            is_in_doubt = not isinstance(error, DeadlineExceeded) or (bool(answers) and _NOT_YET not in answers)
+            is_in_doubt = not has_run_out(error)
             raise
 
     found = await repeat_wait(wait, deadline, lease)

@@ -28,7 +28,7 @@ from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds, repeat_wait
 from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, Round, RoundIncarnation
 from raftkv.client.results import TxnResult, WaitResult
-from raftkv.client.sansio.requests import Bytes, as_bytes, check_number, wait_values
+from raftkv.client.sansio.requests import Bytes, as_bytes, check_list, check_number, wait_values
 from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Range, Value, missing
 from raftkv.common.units import Revision
 from raftkv.errors import (
@@ -149,11 +149,9 @@ class AsyncStore(PickledByArguments):
     async def get(self, key: Bytes, timeout: float | None = None) -> bytes:
         """Wait until a key exists, and return its value.
 
-        The timeout includes the time of the request, so 0 always fails. `check` asks without waiting.
-
         Args:
             key: The key.
-            timeout: How long to wait, in seconds. None means the store's `timeout`.
+            timeout: How long to wait, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The value.
@@ -256,6 +254,7 @@ class AsyncStore(PickledByArguments):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        check_list(keys, "keys")
         return not await self._request(lambda: self._missing(keys, 1))
 
     async def wait(self, keys: Sequence[Bytes], timeout: float | None = None) -> None:
@@ -263,7 +262,7 @@ class AsyncStore(PickledByArguments):
 
         Args:
             keys: The keys.
-            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for all of them, in seconds. 0 looks once. None means the store's `timeout`.
 
         Raises:
             DeadlineExceeded: A key did not appear in time, or the cluster was unavailable until then. The message names
@@ -271,7 +270,10 @@ class AsyncStore(PickledByArguments):
             LockLost: The round has ended.
             RaftKVError: The cluster has refused the call.
         """
+        check_list(keys, "keys")
         deadline = self._deadline(timeout)
+        if deadline.is_short and await self.check(keys):
+            return
         start, size = 0, KEYS_PER_READ
         while start < len(keys):
             missing, came_bytes = list(keys[start : start + size]), 0
@@ -309,7 +311,7 @@ class AsyncStore(PickledByArguments):
 
         Args:
             keys: The keys.
-            timeout: How long to wait for all of them, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for all of them, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The values, in the order of `keys`.
@@ -326,7 +328,10 @@ class AsyncStore(PickledByArguments):
             ...     print(await store.multi_get(["rank/0", "rank/1"]))
             [b'host-a', b'host-b']
         """
+        check_list(keys, "keys")
         deadline = self._deadline(timeout)
+        if deadline.is_short and await self.check(keys):
+            deadline = Deadline(self._kv._timeout_s)  # the values only have to be read
         names = [key if type(key) is bytes else as_bytes(key) for key in keys]  # saves a function call per key
         values: list[bytes] = []
         for start in range(0, len(names), KEYS_PER_WAIT):
@@ -352,7 +357,7 @@ class AsyncStore(PickledByArguments):
             part = [prefix + name for name in names[start : start + MANY_KEYS]]
             if start and deadline.has_passed:
                 raise DeadlineExceeded
-            found = await self._kv.wait_for(part, timeout=deadline.remaining_s if start else timeout_s)
+            found = await self._kv._wait_for(part, timeout=deadline.remaining_s if start else timeout_s)
             values += [kv.value for kv in found.kvs if kv]
         return values
 
@@ -371,6 +376,8 @@ class AsyncStore(PickledByArguments):
             LockLost: The round has ended.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
+        check_list(keys, "keys")
+        check_list(values, "values")
         if len(keys) != len(values):
             raise InvalidRequest(f"{len(keys)} keys and {len(values)} values")
         pairs = {self._key(key): as_bytes(value) for key, value in zip(keys, values, strict=True)}
@@ -448,7 +455,7 @@ class AsyncStore(PickledByArguments):
         Args:
             key: The name of the queue.
             block: Whether to wait for an item if the queue is empty.
-            timeout: How long to wait for an item, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for an item, in seconds. 0 looks once. None means the store's `timeout`.
 
         Returns:
             The item.
@@ -503,7 +510,7 @@ class AsyncStore(PickledByArguments):
         Args:
             key: The name of the barrier.
             world_size: The number of arrivals that opens the barrier.
-            timeout: How long to wait for the other ranks, in seconds. None means the store's `timeout`.
+            timeout: How long to wait for the other ranks, in seconds. 0 looks once. None means the store's `timeout`.
 
         Raises:
             DeadlineExceeded: The other ranks did not arrive in time.
@@ -646,7 +653,7 @@ class AsyncStore(PickledByArguments):
 
     async def _wait(self, names: Sequence[bytes], deadline: Deadline, *, any: bool = False) -> WaitResult | None:
         """Wait until all of these keys exist, or any of them. The result and the errors are those of `_repeat`."""
-        return await self._repeat(lambda timeout_s: self._kv.wait_for(names, any=any, timeout=timeout_s), deadline)
+        return await self._repeat(lambda timeout_s: self._kv._wait_for(names, any=any, timeout=timeout_s), deadline)
 
     async def _repeat(self, wait: Callable[[float], Awaitable[T]], deadline: Deadline) -> T | None:
         """Repeat a waiting request until it is answered. Returns None if the deadline passes first.

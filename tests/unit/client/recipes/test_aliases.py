@@ -1,18 +1,19 @@
 """Older names of methods, attributes and arguments do the same as the current ones."""
 
+import re
 import threading
 from types import SimpleNamespace
 
 import pytest
 
 import raftkv
-from raftkv.client.recipes import group, lock, pool, queue, semaphore
+from raftkv.client.recipes import group, pool, queue, semaphore
 from raftkv.client.recipes.jobs import jobs
 from raftkv.errors import InvalidRequest
+from tests.snippets import PROJECT
 from tests.unit.client.recipes.conftest import queued
 
 ALIASES = [
-    ("at_risk", "doubt", [lock.AsyncLock, raftkv.Lock]),
     (
         "nack",
         "give_back",
@@ -34,7 +35,7 @@ async def test_a_lease_class_of_a_program_may_have_the_older_name_only(kv):
     event = threading.Event()
     lease = SimpleNamespace(id=(await kv.lease_grant(10)).id, lost=threading.Event(), valid_for=10, doubt=event)
     async with kv.lock("x", lease=lease) as held:
-        assert held.at_risk is event
+        assert held.at_risk is held.doubt is event
 
 
 @pytest.fixture
@@ -62,3 +63,11 @@ async def test_both_names_at_once_are_refused(gpus):
     with pytest.raises(InvalidRequest, match="klass is the older name of priority_class: give only one"):
         await gpus.acquire({"gpu": 1}, priority_class="urgent", klass="urgent")
     assert await gpus.queue() == []
+
+
+def test_the_reference_lists_all_older_names():
+    source = "".join(path.read_text() for path in (PROJECT / "raftkv/client").rglob("*.py"))
+    current = set(re.findall(r"[Tt]he older name of `(\w+)`", source))
+    assert current == set(
+        re.findall(r"^\| `\w+` \| `(\w+)`", (PROJECT / "docs/api/index.md").read_text(), re.MULTILINE)
+    )

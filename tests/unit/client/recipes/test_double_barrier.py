@@ -54,7 +54,7 @@ async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeyp
         raise Unreachable("no member")
 
     with monkeypatch.context() as outage:
-        outage.setattr(cut._kv, "wait_for", fail)
+        outage.setattr(cut._kv, "_wait_for", fail)
         with pytest.raises(Unreachable):
             await cut.enter(2)  # the outage outlasts the timeout, but not the key
     await asyncio.gather(*(other.enter(50) for other in others))

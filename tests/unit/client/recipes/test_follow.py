@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
@@ -93,3 +95,61 @@ async def test_an_event_has_text(kv):
     async with kv.watch("k") as watch:
         await kv.put("k", "größe")
         assert (await watch.poll(1)).text == "größe"
+
+
+def is_followed():
+    return any(each.name == "raftkv-follow" for each in threading.enumerate())
+
+
+def test_it_says_once_that_it_is_not_current(raftkv_cluster, caplog):
+    with raftkv.Client() as kv, raftkv.Client() as writer, kv.follow("c/") as followed:
+        for outages, value in enumerate("12", 1):
+            writer.put("c/a", value)
+            raftkv_cluster.advance(5)
+            assert (followed.get_text("c/a"), followed.is_current) == (value, True)
+            raftkv_cluster.disconnect(kv)
+            writer.delete("c/a")
+            for _ in range(3):
+                raftkv_cluster.advance(45)
+                assert (followed.get_text("c/a"), followed.is_current) == (value, False)
+            assert len(caplog.messages) == outages
+            assert "the keys below 'c/' are not current" in caplog.messages[-1]
+            raftkv_cluster.reconnect(kv)
+            raftkv_cluster.advance(5)
+            assert (len(followed), followed.is_current) == (0, True)
+    assert not followed.is_current
+
+
+async def test_advance_updates_it_with_asyncio(raftkv_cluster):
+    async with raftkv.connect() as kv, kv.follow("c/") as followed:
+        await kv.put("c/a", "1", lease=await kv.lease_grant(10))
+        raftkv_cluster.advance(5)
+        assert followed == {"c/a": b"1"}
+        raftkv_cluster.advance(10)
+        assert followed == {}
+
+
+def test_threads_share_its_first_read(raftkv_cluster):
+    with raftkv.Client(timeout=5) as kv, ThreadPoolExecutor(4) as pool:
+        followed, together = kv.follow("c/"), threading.Barrier(4)
+        raftkv_cluster.disconnect()
+        lookups = [pool.submit(lambda: [together.wait(), followed.get("c/a")]) for _ in range(4)]
+        while not all(each.done() for each in lookups):
+            raftkv_cluster.advance(0.1)
+            time.sleep(0.005)
+        assert len({id(each.exception()) for each in lookups}) == 1
+        assert isinstance(lookups[0].exception(), raftkv.Unreachable)
+        raftkv_cluster.reconnect()
+        assert followed.get("c/a") is None
+
+
+def test_a_dropped_one_ends(raftkv_cluster):
+    with raftkv.Client() as kv:
+        kv.follow("c/").get("c/a")
+        wait_until(lambda: not is_followed(), "its thread to end")
+
+
+async def test_a_dropped_one_ends_with_asyncio(kv):
+    before = asyncio.all_tasks()
+    assert (await kv.follow("c/")).get("c/a") is None
+    await until(lambda: asyncio.all_tasks() == before)

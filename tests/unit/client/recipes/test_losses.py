@@ -196,7 +196,7 @@ async def test_items_are_acknowledged_and_returned_above_the_quota(kv):
     await first.ack()
     await second.nack()
     await third.nack(delay=0.5)
-    assert [(item.json(), item.claimed) for item in await queue.items()] == [([1], False), (7, False)]
+    assert [(item.json(), item.claimed) for item in await queue.items()] == [([1], False), (7, True)]
 
 
 @pytest.mark.parametrize("error", [None, ValueError("its own")])

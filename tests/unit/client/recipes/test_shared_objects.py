@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.base.holding import Thread
+from raftkv.client.recipes.base.owners import Thread
 from raftkv.client.recipes.election import AsyncElection
 from raftkv.client.recipes.group import AsyncGroup
 from raftkv.client.recipes.lock import AsyncLock

@@ -41,7 +41,7 @@ async def test_an_outage_until_the_timeout_is_unreachable(cluster, wait, timeout
 
 async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wait, monkeypatch):
     waiter = cluster.connect()
-    real = type(waiter).wait_for
+    real = type(waiter)._wait_for
 
     async def wait_for(self, *args, **options):
         try:
@@ -49,7 +49,7 @@ async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wa
         except DeadlineExceeded:
             raise DeadlineExceeded(details={"endpoints": {"n1": "connection lost"}}) from None
 
-    monkeypatch.setattr(type(waiter), "wait_for", wait_for)
+    monkeypatch.setattr(type(waiter), "_wait_for", wait_for)
     with pytest.raises(NotAcquired):
         await wait(waiter, 3)
 
@@ -63,7 +63,7 @@ async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(clus
         cluster.disconnect(waiter)
         raise DeadlineExceeded(details={"endpoints": {"n1": "the condition did not hold before the deadline"}})
 
-    monkeypatch.setattr(type(waiter), "wait_for", wait_for)
+    monkeypatch.setattr(type(waiter), "_wait_for", wait_for)
     with pytest.raises(NotAcquired):
         await waiter.lock("x").acquire(1)
     assert holder.held

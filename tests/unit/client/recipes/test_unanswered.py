@@ -136,9 +136,9 @@ async def test_a_request_that_is_granted_while_it_is_given_up(kv):
             return found
 
         kv.get_kv = get_kv
-        with pytest.raises(RaftKVError):
-            await pool.acquire({"gpu": 1}, lease=lease, timeout=0.1)
+        late = await pool.acquire({"gpu": 1}, lease=lease, timeout=0.1)
         del kv.get_kv
+        await late.release()
         assert (await pool.info()).used == {"gpu": 0}
         await pool.delete()
 

@@ -8,8 +8,9 @@ import json
 import re
 from collections import Counter
 from dataclasses import InitVar, dataclass, field
+from functools import partial
 from itertools import dropwhile
-from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
+from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, TypeVar, cast
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
@@ -21,6 +22,8 @@ from raftkv.client.results import KeyValue
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, JobState
+
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 State: TypeAlias = Literal["submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out"]
 
@@ -77,6 +80,26 @@ _NEXT: Final[Mapping[str, frozenset[str]]] = {
     QUEUED: frozenset({RUNNING, CANCELLED}),
     RUNNING: frozenset({SUBMITTED, QUEUED, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT}),
 }
+
+
+class _Transition(partial[Any]):
+    """A bound method that leads to the state of its name. It is true if the job is in that state."""
+
+    def __bool__(self) -> bool:
+        return bool(self.args[0].state == self.func.__name__)
+
+
+class _TransitionMethod:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, job: "Job | None", cls: type) -> Callable[..., Any]:
+        return self._method if job is None else _Transition(self._method, job)
+
+
+def _named_as_state(method: Method) -> Method:
+    """Decorate a method such as `succeeded`. Programs write `if job.succeeded:`, and a plain method is always true."""
+    return cast(Method, _TransitionMethod(method))
 
 
 @dataclass(frozen=True)
@@ -325,6 +348,7 @@ class Job:
         """Whether the history has this entry, with or without a user."""
         return bool(entries_from(self.history, entry))
 
+    @_named_as_state
     def submitted(self, who: str) -> "Job":
         """The new job with the first entry of its history."""
         return self._noted(self.state, who, "", {})
@@ -354,6 +378,7 @@ class Job:
         changed = _replace(self, **changes)
         return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
 
+    @_named_as_state
     def cancelled(self, who: str, note: str = "") -> "Job":
         """The job after `cancel`. Raises JobState when it has ended."""
         return self.moved(CANCELLED, who, note, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
@@ -430,6 +455,7 @@ class Job:
         pause = min(self.pause * 2.0 ** min(self.attempt - 1, 30), max(self.pause, PAUSE_MAX_S))
         return self.moved(SUBMITTED, who, note, error=error, starts=time_in(pause), **changes)
 
+    @_named_as_state
     def timed_out(self, who: str) -> "Job":
         """The job after an attempt that exceeded the run limit."""
         note = f"ran for longer than {self.run_limit:g} s"
@@ -441,10 +467,12 @@ class Job:
         """The job after an attempt that exceeded the progress limit."""
         return self.given_up(who, f"reported no progress for {self.progress_limit:g} s")
 
+    @_named_as_state
     def failed(self, who: str, note: str) -> "Job":
         """The job after a failure that is not to be retried."""
         return self.moved(FAILED, who, note, error=shortened(note, ERROR_BYTES_MAX), owners=[])
 
+    @_named_as_state
     def succeeded(self, who: str, result: str) -> "Job":
         """The job after its last worker has completed it. Raises InvalidRequest as `partly_completed` does."""
         return self.moved(SUCCEEDED, who, owners=[]).partly_completed(result)

@@ -4,7 +4,7 @@ import json
 import os
 from dataclasses import KW_ONLY, dataclass, fields, replace
 from operator import attrgetter
-from typing import Any, Final, Mapping, Sequence, TypeAlias
+from typing import Any, Collection, Final, Mapping, Sequence, TypeAlias
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import checked_priority
@@ -251,7 +251,8 @@ class NewJob:
         for name in ("run_limit", "after", "every", "pause", "keep", "keep_failed", "progress_limit"):
             check_duration(getattr(self, name), name)
         for what, ids in (("needs", self.needs), ("follows", self.follows)):
-            if isinstance(ids, str) or len(ids) > NEEDS_MAX:
+            is_list = isinstance(ids, Collection) and not isinstance(ids, str)
+            if not is_list or len(ids) > NEEDS_MAX or not all(isinstance(each, str) for each in ids):
                 raise InvalidRequest(f"{what} must be a list of at most {NEEDS_MAX} ids of jobs")
             if self.every and ids:
                 raise InvalidRequest(f"every and {what} cannot be combined: a chain of recurring jobs needs cron")

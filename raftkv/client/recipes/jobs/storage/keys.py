@@ -106,6 +106,8 @@ class JobKeys:
         self.paused_key = prefix + b"paused"
 
     def job_key(self, job_id: str) -> bytes:
+        if not isinstance(job_id, str):
+            raise TypeError(f"the id of a job must be text, such as `job.id`, not a {type(job_id).__name__}")
         return self.prefix + DOCUMENT_TABLE + job_id.encode()
 
     def running_key(self, job_id: str) -> bytes:

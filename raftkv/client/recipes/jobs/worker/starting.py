@@ -13,7 +13,7 @@ from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import wake_workers
-from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.jobs.model.job import RUNNING, Job, backdate, machine_of
 from raftkv.client.recipes.jobs.older_clients.claims import end_ignored_claims
 from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim

@@ -32,16 +32,16 @@ async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(clu
     waiting = asyncio.create_task(work.claim())
     while not await kv.count("x/lookout"):
         pass
-    wait_for, go_on = kv.wait_for, asyncio.Event()
+    wait_for, go_on = kv._wait_for, asyncio.Event()
 
     async def late(*args, **options):
-        kv.wait_for = wait_for
+        kv._wait_for = wait_for
         lose_lease(kv)
         await go_on.wait()
         raise Unreachable("no member")
 
-    kv.wait_for = late
-    while kv.wait_for is late:
+    kv._wait_for = late
+    while kv._wait_for is late:
         await asyncio.sleep(0)
     await add("first")
     claim = await work.claim(0)

@@ -1,0 +1,95 @@
+"""examples/service under real web servers: through a killed leader of the cluster, and of the service."""
+
+import json
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.snippets import PROJECT, snippets
+
+pytestmark = pytest.mark.integration
+
+FOLDER = PROJECT / "examples" / "service"
+SERVERS = {
+    "uvicorn": "-m uvicorn --app-dir {folder} --port {port} service:app",
+    "gunicorn": "-m gunicorn --no-control-socket --chdir {folder} -b 127.0.0.1:{port} --threads 4 flask_service:app",
+    "pyuwsgi": "-c __import__('pyuwsgi').run() --no-orphans --chdir {folder} --http-socket 127.0.0.1:{port} --master "
+    "--processes 2 --threads 4 --lazy-apps --die-on-term --module flask_service:app",
+}
+
+
+def request(port, method, path):
+    """The status and the body, or None while the server does not listen."""
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        try:
+            connection.request(method, path)
+        except ConnectionRefusedError:
+            return None
+        response = connection.getresponse()
+        return response.status, json.loads(response.read())
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_two_instances(healthy, kv, start, server):
+    pytest.importorskip(server, reason=f"{server} is not installed: make setup")
+    kv.delete("models/7")
+    kv.put("config/wait", "60")
+    election = kv.election("scheduler")
+    with closing(PortReservations()) as reserved, ThreadPoolExecutor(4) as clients:
+        ports, instances = [reserved.take(), reserved.take()], []
+        for port in ports:
+            instances.append(start(sys.executable, *SERVERS[server].format(folder=FOLDER, port=port).split()))
+            wait_until(lambda: request(port, "GET", "/status"), "the service", seen=instances[-1].log_text)  # noqa: B023
+            leader = wait_until(election.leader, "a leader")
+        merges = [clients.submit(request, ports[number % 2], "POST", "/merge/7") for number in range(60)]
+        merges[10].result()
+        healthy.leader().kill()
+        answers = [merge.result() for merge in merges]
+        versions = [body["version"] for status, body in answers if status == 200]
+        assert {status for status, _ in answers} <= {200, 503}
+        assert len(set(versions)) == len(versions) > 50
+
+        # A lease lasts for six seconds at least, so only a resignation passes.
+        instances[0].send(signal.SIGTERM)
+        instances[0].wait_exit(30)
+        assert election.leader().token > leader.token
+        assert "Traceback" not in instances[0].log_text() and "was lost" not in instances[0].log_text()
+        rounds = kv.get_kv("rounds")
+        kv.wait("rounds", until="changed", after=rounds.mod_revision)
+        assert request(ports[1], "POST", "/merge/7")[0] == 200
+        instances[1].send(signal.SIGTERM)
+        instances[1].wait_exit(30)
+        assert election.leader() is None
+
+
+def test_uvicorn_releases_what_the_client_of_a_module_holds(kv, start, tmp_path):
+    pytest.importorskip("uvicorn", reason="uvicorn is not installed: make setup")
+    (tmp_path / "web.py").write_text(
+        "import raftkv\nraftkv.Client().lock('of-a-module', ttl=600).acquire()\nasync def app(*_): pass\n"
+    )
+    server = start(sys.executable, "-m", "uvicorn", "web:app", "--uds", "web.sock")
+    server.wait_logged("running on")
+    server.send(signal.SIGTERM)
+    assert server.wait_exit(30) == -signal.SIGTERM
+    assert not kv.lock("of-a-module").locked()
+
+
+def test_the_tests_of_the_example():
+    pytest.importorskip("fastapi", reason="fastapi is not installed: make setup")
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", ".", "."]
+    ran = subprocess.run(command, cwd=FOLDER, capture_output=True, text=True, timeout=120)
+    assert ran.returncode == 0, ran.stdout
+
+
+def test_the_manual_shows_it():
+    source = (FOLDER / "service.py").read_text()
+    assert len(source.splitlines()) < 100
+    (shown,) = snippets("docs/programs.md")
+    assert source.endswith(shown)
