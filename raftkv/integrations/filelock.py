@@ -9,6 +9,7 @@ from time import perf_counter
 from typing import Any, Callable
 
 import raftkv
+from raftkv.client.process.private_names import require
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.errors import MissingExtra, NotAcquired, NotHeld, RaftKVError
 from raftkv.integrations.shared_client import shared_client
@@ -17,6 +18,15 @@ try:
     from filelock import BaseFileLock
 except ImportError:
     raise MissingExtra("raftkv.FileLock needs filelock: pip install '.[filelock]' in raftkv's clone") from None
+
+require(
+    "filelock",
+    "4.7",
+    {
+        BaseFileLock: "_acquire _release _check_give_up _poll_delay _raise_if_hold_unusable _hold_state ._lock_path "
+        "_mark_descriptor_owned _mark_descriptor_released"
+    },
+)
 
 CANCEL_CHECK_S = 1.0
 

@@ -3,40 +3,80 @@
 - An error while the agents assign ranks ends the agent, also if a node was lost just then and restarts are left.
 - `shutdown` is called after success and after failure alike, and not after a signal.
 - A node whose workers have succeeded reports success, also if the others have to start again, or have replaced it.
-- Workers that are stopped have 30 s to end, also if another group is about to start.
+- Workers that are stopped for a new round have 30 s to end, whatever `--shutdown-timeout` says, and also if another
+  group is about to start.
+- The handler learns nothing of SIGTERM, and before the first round that signal ends the agent on the spot.
+- Workers outlive an agent that is killed.
 - A spare that was never needed ends with an AttributeError (pytorch#194710).
 
 So some methods of the agent's class are wrapped. With a handler of another backend, they behave as before.
 """
 
+import os
 import signal
+import threading
+from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Callable, Final
+from typing import Any, Callable, Final, Iterator
 
 import torch
 from torch.distributed.elastic.agent.server.api import RunResult, SimpleElasticAgent, WorkerState
+from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
+from raftkv.client.process.private_names import lacking
+from raftkv.torch import rank_signals
 from raftkv.torch.handler import NAME, RaftKVRendezvousHandler
 
 TORCH_VERSIONS: Final = "2.13 and 2.14"
+STOP_S_MIN: Final = 30
+"""The time that torch gives workers when it stops them for a new round."""
 _MARK: Final = "_is_wrapped_by_raftkv"
+_USED: Final = (
+    "_start_workers _stop_workers _shutdown ._worker_group ._shutdown_timeout ._exit_barrier_timeout ._in_exit_barrier"
+)
 
 
 def _run(handler: RaftKVRendezvousHandler, agent: Any, run: Callable[[], Any]) -> Any:
     handler.is_restartable = agent._worker_group.spec.max_restarts > 0
+    handler.stop_s = max(STOP_S_MIN, agent._shutdown_timeout)
+    start_workers = type(agent)._start_workers  # only subclasses have its code, so it is wrapped for this agent
+    agent._start_workers = lambda group: handler.watch_workers(lambda: start_workers(agent, group))
     try:
-        result = run()
+        with _signals_raise():
+            result = run()
         if result is not None and result.is_failed():
             handler.give_up()
-    except Exception as error:
-        if not hasattr(error, "sigval"):  # torch's SignalException: the node was told to leave, and has not failed
-            handler.give_up()
+    except SignalException:
+        raise  # the node was told to leave, and has not failed
+    except Exception:
+        handler.give_up()
         raise
     finally:
         handler.leave()  # the workers have been stopped by now
     # The result is None for a spare that was never needed.
     return RunResult(WorkerState.SUCCEEDED) if result is None else result
+
+
+@contextmanager
+def _signals_raise() -> Iterator[None]:
+    """Turn the signals that would end the agent into torch's exception, as torch does from its first workers on."""
+
+    def stop(number: int, _: object) -> None:
+        raise SignalException(f"Process {os.getpid()} got signal: {number}", sigval=signal.Signals(number))
+
+    names = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")
+    numbers = [getattr(signal, name.strip()) for name in names if hasattr(signal, name.strip())]
+    numbers = numbers if threading.current_thread() is threading.main_thread() else []
+    for number in numbers:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, stop)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            if signal.getsignal(number) is stop:
+                signal.signal(number, signal.SIG_DFL)
 
 
 def _rendezvous(handler: RaftKVRendezvousHandler, agent: Any, rendezvous: Callable[[], Any]) -> None:
@@ -53,6 +93,9 @@ def _invoke_run(handler: RaftKVRendezvousHandler, agent: Any, invoke_run: Callab
             return invoke_run()
         except _JoinAgain:
             agent._stop_workers(agent._worker_group)
+        except SignalException:
+            handler.begin_to_leave()  # before the caller stops the workers, which can take minutes
+            raise
 
 
 def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], Any]) -> None:
@@ -67,6 +110,8 @@ def _exit_barrier(handler: RaftKVRendezvousHandler, agent: Any, _: Callable[[], 
 def _restart_workers(handler: RaftKVRendezvousHandler, agent: Any, restart_workers: Callable[[], Any]) -> None:
     if handler.must_stop_now:
         agent._shutdown(signal.SIGKILL)
+    else:
+        agent._shutdown(signal.SIGTERM, handler.stop_s)
     restart_workers()
 
 
@@ -81,11 +126,12 @@ _HOOKS: Final[dict[str, Callable[..., Any]]] = {
 
 def install() -> None:
     """Wrap the methods, once. Raises RendezvousStateError if this version of torch lacks one of them."""
-    if lacking := [name for name in _HOOKS if not hasattr(SimpleElasticAgent, name)]:
+    if absent := lacking({SimpleElasticAgent: " ".join([*_HOOKS, _USED]), **rank_signals.PRIVATE_NAMES}):
         raise RendezvousStateError(
             f"{NAME} rendezvous: it supports torch {TORCH_VERSIONS}, and torch {torch.__version__} has no "
-            f"{', '.join(lacking)}. Install one of those versions, or use the init method raftkv://"
+            f"{', '.join(absent)}. Install one of those versions, or use the init method raftkv://"
         )
+    rank_signals.install()
     for name, hook in _HOOKS.items():
         method = getattr(SimpleElasticAgent, name)
         if not hasattr(method, _MARK):

@@ -16,9 +16,9 @@ from raftkv.client.options import DEFAULT_ENDPOINTS
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.threads_client import Client
 from raftkv.common.printable import printable
-from raftkv.errors import RaftKVError
-from raftkv.torch import agent_hooks
-from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log
+from raftkv.errors import ConfigError, RaftKVError
+from raftkv.torch import agent_hooks, launcher
+from raftkv.torch.handler import NAME, RaftKVRendezvousHandler, log, without_traceback
 from raftkv.torch.rdzv_conf import WHERE, known_options, read_conf
 
 NO_RUN_ID: Final = "none"  # torchrun's default
@@ -32,7 +32,10 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     _end_interrupted()
     endpoints = params.endpoint or DEFAULT_ENDPOINTS  # with these, a client reads RAFTKV_ENDPOINTS and the like
     base = Settings(params.run_id, params.min_nodes, params.max_nodes, params.local_addr or socket.getfqdn())
-    conf = read_conf(params.config, endpoints, base)
+    try:
+        conf = read_conf(params.config, endpoints, base)
+    except ConfigError as error:
+        raise without_traceback(error) from None
     if conf.unused:  # not refused: job templates pass the options of other backends, too
         log(f"{WHERE}: {printable(', '.join(conf.unused))}: not used; the options are {', '.join(known_options())}")
     if params.run_id == NO_RUN_ID and params.max_nodes > 1:
@@ -42,7 +45,7 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     try:
         handler = RaftKVRendezvousHandler(Client(endpoints, **conf.client), conf)
     except RaftKVError as error:
-        raise RendezvousStateError(f"{NAME} rendezvous: {error}") from error
+        raise without_traceback(RendezvousStateError(f"{NAME} rendezvous: {error}")) from error
     _handlers.add(handler)
     return handler
 
@@ -79,6 +82,7 @@ def _end_interrupted() -> None:
 
 def entry() -> Callable[[RendezvousParameters], RendezvousHandler]:
     """The entry point for installations whose package metadata names this module instead of torchrun.py."""
+    launcher.prepare()
     return create
 
 

@@ -8,9 +8,11 @@ loopback interface.
 
 import atexit
 import os
+import sys
 import threading
 import time
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Awaitable, Callable, Final, Iterator, TypeVar, cast
 
 from torch.distributed import DistError
@@ -39,18 +41,34 @@ from raftkv.errors import LockLost, RaftKVError
 from raftkv.torch.listener import LOOPBACK, Listener, bind_address, why_unreachable
 from raftkv.torch.rdzv_conf import Conf
 from raftkv.torch.store import RaftKVStore, translated
-from raftkv.torch.url import ROUND_VARIABLE
+from raftkv.torch.url import ROUND_VARIABLE, explained
+from raftkv.torch.watchdog import Watchdog
 
 NAME: Final = "raftkv"
 _ADDRESS_KEY: Final = "raftkv/listener"
 
 T = TypeVar("T")
+Error = TypeVar("Error", bound=Exception)
 
 logger = get_logger(f"torch.distributed.elastic.{NAME}")  # a child of torch's logger, to share its handler and format
 
 
 def log(line: str) -> None:
     logger.warning("%s", line)  # torchrun shows no other level, unless LOGLEVEL is set
+
+
+def without_traceback(error: Error) -> Error:
+    """Return the error. If it ends the program, only its message is printed: its traceback helps no user."""
+    before = sys.excepthook
+
+    def print_message(kind: type[BaseException], uncaught: BaseException, trace: Any) -> None:
+        if uncaught is error:
+            print(f"{kind.__name__}: {error}", file=sys.stderr)
+        else:
+            before(kind, uncaught, trace)
+
+    sys.excepthook = print_message
+    return error
 
 
 class RaftKVRendezvousHandler(RendezvousHandler):
@@ -61,6 +79,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             return Agent(kv, conf.settings, log)
 
         self.is_restartable = False
+        self.stop_s = 0.0
+        """How long the workers may take to stop."""
         self.thread: threading.Thread | None = None
         """The thread in which torch's agent runs."""
         self._client = client
@@ -69,6 +89,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._pid = os.getpid()
         self._listener: Listener | None = None
         self._store: RaftKVStore | None = None
+        self._watchdog: Watchdog | None = None
         self._has_workers = False
         """Whether torch's agent has started workers, and has not been told to stop them."""
         self._has_left = False
@@ -117,8 +138,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         # false. Otherwise its workers have failed.
         has_failed, self._has_workers = self._has_workers, False
         self._close_stores()
+        join = partial(self._agent.join, has_failed=has_failed, is_restartable=self.is_restartable, stop_s=self.stop_s)
         with self._as_torch_errors():
-            began = self._call(lambda: self._agent.join(has_failed=has_failed, is_restartable=self.is_restartable))
+            began = self._call(join)
         rank, size = self._agent.rank, len(began.ids)
         if self._conf.rank0 and not began.has_chosen_rank_0:
             log(f"run {self.get_run_id()!r}: rank0={self._conf.rank0} names no node of this round")
@@ -151,6 +173,15 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         except OSError as error:
             raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
         return self._listener.port
+
+    def watch_workers(self, start: Callable[[], dict[int, Any]]) -> dict[int, Any]:
+        """Call `start`, and return its result, the workers' process ids. They are killed when the agent ends."""
+        if self._watchdog is None and os.name == "posix":
+            self._watchdog = Watchdog()
+        ids = start()
+        if self._watchdog is not None:
+            self._watchdog.watch(pid for pid in ids.values() if isinstance(pid, int))
+        return ids
 
     def num_nodes_waiting(self) -> int:
         """Return 1 if the workers have to stop for a new round, otherwise 0. This sends no request.
@@ -185,6 +216,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         has ended without them.
         """
         self._has_workers = False
+        if self._watchdog is not None:
+            self._watchdog.watch([])  # what successful workers have left running may stay
         with self._as_torch_errors():
             return self._call(lambda: self._agent.finish(timeout))
 
@@ -193,6 +226,11 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         if self._agent.round is not None and self._has_workers:
             self._call(lambda: self._agent.give_up(self._conf.close_s))
 
+    def begin_to_leave(self) -> None:
+        """Report that this node was told to end. The workers may still run."""
+        self._has_workers = False
+        self._call(self._agent.begin_to_leave)
+
     def leave(self) -> None:
         """Take this node out of the run, and close its connections."""
         if self._has_left or os.getpid() != self._pid:
@@ -200,6 +238,9 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._has_left = True
         atexit.unregister(self.leave)
         try:
+            # First, because the next round can begin as soon as this node has left.
+            if self._watchdog is not None:
+                self._watchdog.close()
             self._close_stores()
             self._call(self._agent.leave)
         finally:
@@ -244,13 +285,14 @@ class RaftKVRendezvousHandler(RendezvousHandler):
             raise RendezvousGracefulExitError(str(error)) from None
         except RunEnded as error:
             log(str(error))
-            raise RendezvousClosedError(str(error)) from None
+            raise without_traceback(RendezvousClosedError(str(error))) from None
         except NoRound as error:
-            raise RendezvousTimeoutError(str(error)) from None
+            raise without_traceback(RendezvousTimeoutError(str(error))) from None
         except Refused as error:
-            raise RendezvousStateError(f"run {self.get_run_id()!r} {error}") from None
+            raise without_traceback(RendezvousStateError(f"run {self.get_run_id()!r} {error}")) from None
         except RaftKVError as error:
-            raise RendezvousConnectionError(f"run {self.get_run_id()!r}: {error.code}: {error.message}") from error
+            text = f"run {self.get_run_id()!r}: {explained(error)}"
+            raise without_traceback(RendezvousConnectionError(text)) from error
 
 
 class _AgentsStore:

@@ -13,8 +13,8 @@ from raftkv.client.blocking.rendezvous import Store
 from raftkv.client.threads_client import Client
 from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError, LockLost
-from raftkv.torch.lifetime import release_after_process_group, release_after_rpc
-from raftkv.torch.meeting import meet
+from raftkv.torch.lifetime import check_torch, release_after_process_group, release_after_rpc
+from raftkv.torch.meeting import meet, report_alive
 from raftkv.torch.store import RaftKVStore
 from raftkv.torch.url import RendezvousTarget, read_url
 
@@ -33,8 +33,9 @@ def rendezvous(
     Args:
         url: `raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT/RUN`. The options after `?` are `round` (by default
             RAFTKV_ROUND, or 0), `rank` and `world_size` (by default RANK and WORLD_SIZE), `ttl` and `client_timeout`
-            (in seconds, by default 30), `cluster_name`, `tls`, `ca_file`, `cert_file` and `key_file`.
-        timeout: How long to wait for the other ranks. The default is that of torch's process groups.
+            (in seconds, by default 30), `cluster_name`, `tls`, `ca_file`, `cert_file` and `key_file`. A login
+            and TLS files that it leaves out come from RAFTKV_USER, RAFTKV_PASSWORD and the related variables.
+        timeout: How long to wait for the cluster and the other ranks. The default is that of torch's groups.
         **unused: Further arguments from torch, which are ignored.
 
     Yields:
@@ -62,10 +63,11 @@ def rendezvous(
         )
     if not 0 <= rank < world_size:
         raise ConfigError(f"{without_login(url)}: rank {rank} is not below the world size, {world_size}")
+    caller = sys._getframe(1).f_code.co_name
+    check_torch(caller)
     store = _MeetingStore(target, rank, world_size, timeout)
     # init_rpc and init_process_group hide the store from the program, so it is released for them. Any other caller gets
     # the store, and can close it.
-    caller = sys._getframe(1).f_code.co_name
     if caller == "init_rpc":
         release_after_rpc(sys._getframe(1), store.release)
     try:
@@ -144,5 +146,6 @@ class _MeetingStore(RaftKVStore):
         if self._token not in (None, store.token):
             store.close()
             raise LockLost("the round has ended: its process group was destroyed, or RPC was shut down")
+        report_alive(kv, self._run_id, target.round, self._place[0], target.ttl_s)
         self._opened = store
         self._is_open = True

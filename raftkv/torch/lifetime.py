@@ -13,9 +13,19 @@ from typing import Callable, Final
 
 import torch.distributed as dist
 
+from raftkv.client.process.private_names import require
 from raftkv.common.thread_frames import innermost_frames
 
 RPC_POLL_S: Final = 0.5
+
+
+def check_torch(caller: str) -> None:
+    """Raise MissingExtra if torch lacks a private name that is needed for this function of it."""
+    if caller == "init_process_group":
+        wanted = {dist.distributed_c10d: "_get_default_store", dist.PrefixStore: "_underlying_non_prefix_store"}
+        require("torch", "2.13", wanted)
+    elif caller == "init_rpc":
+        require("torch", "2.13", {sys.modules["torch.distributed.rpc"]: "_init_counter _is_current_rpc_agent_set"})
 
 
 def release_after_process_group(store: dist.Store, release: Callable[[], None]) -> None:

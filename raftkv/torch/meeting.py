@@ -13,14 +13,18 @@ that fails again and again does not accumulate keys.
 import logging
 import os
 import socket
+import threading
 from contextlib import suppress
 from typing import Callable, Final
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.process import clock
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.rendezvous.round import alive_prefix, round_prefix
 from raftkv.client.recipes.rendezvous.store import MISSING_S, NAMES_MAX
 from raftkv.client.threads_client import Client
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import ClientClosed, DeadlineExceeded, InvalidRequest, RaftKVError
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +61,7 @@ def meet(
         with kv.rendezvous(f"{run_id}.{name}", round_, ttl=ttl_s):
             return name
 
-    with kv.rendezvous(run_id, round_, ttl=ttl_s) as run:
+    with _entered(kv.rendezvous(run_id, round_, ttl=ttl_s), deadline, where) as run:
         attempt = run.compare_set(_ATTEMPT, "", _draw_name()).decode()
         is_first = True
         while True:
@@ -83,6 +87,42 @@ def meet(
                     raise InvalidRequest(conflict)
             attempt = run.compare_set(_ATTEMPT, attempt, outcome.removeprefix(_ENDED)).decode()
             is_first = False
+
+
+def _entered(store: Store, deadline: Deadline, where: str) -> Store:
+    """Enter the store, and wait until the deadline for a cluster that is unavailable or full.
+
+    Unlike a recipe, a rank also waits for a cluster that it has never reached, as it would for torch's own store.
+    """
+    report = Deadline(0)
+    while True:
+        try:
+            return store.__enter__()
+        except RaftKVError as error:
+            if not is_temporary(error) or deadline.has_passed:
+                raise
+            if report.has_passed:
+                logger.warning("%s: waiting for the cluster for up to %.0f s: %s", where, deadline.remaining_s, error)
+                report = Deadline(REPORT_S)
+        clock.sleep(min(PAUSE_S, deadline.remaining_s))
+
+
+def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float) -> None:
+    """Keep a key for this rank until the client is closed, so that `raftkv rendezvous` knows that it runs."""
+    key = alive_prefix(round_prefix(run_id, round_)) + b"%d" % rank
+
+    def keep() -> None:
+        while True:
+            try:
+                with kv.lease(ttl_s) as lease:
+                    kv.put(key, "", lease=lease)
+                    lease.lost.wait()
+            except ClientClosed:
+                return
+            except RaftKVError:
+                clock.sleep(ttl_s / 3)  # the rank trains on, and is shown as missing meanwhile
+
+    threading.Thread(target=keep, name="raftkv-rank", daemon=True).start()
 
 
 def _draw_name() -> str:

@@ -1,5 +1,6 @@
 """The options of torchrun's `--rdzv-conf`. This module does not need torch."""
 
+import os
 import socket
 from typing import Any, Final, Mapping, NamedTuple
 
@@ -58,17 +59,16 @@ def read_conf(config: Mapping[str, object], endpoints: str, base: Settings) -> C
     if settings.keep_s < 2 * settings.lost_after_s and "keep" in options:
         raise ConfigError(f"{WHERE}: keep must be at least {2 * settings.lost_after_s:g} s, to outlast a lost node")
     user, password = options.get("user", ""), options.get("password", "")
-    client = client_arguments(
-        {name: options[name] for name in CLIENT_OPTIONS if name in options}, user, password, WHERE
-    )
-    target = find_target(endpoints, None, user or None, password, client.get("tls"))
+    given: dict[str, str] = {name: options[name] for name in CLIENT_OPTIONS if name in options}
+    client = client_arguments(given, user, password, WHERE, os.environ)
+    target = find_target(endpoints, None, client.get("user"), password, client.get("tls"))
     scheme = str(target.endpoints).strip().lower().rpartition("://")[0].partition("://")[0]
     is_protected = target.tls or target.user or scheme in _TLS_SCHEMES
     master = options.get("master") or ("loopback" if is_protected else "rank0")
     if master not in ("rank0", "loopback"):
         raise ConfigError(f"{WHERE}: master must be rank0 or loopback, not {master!r}")
     unused = [name for name, value in options.items() if name not in known_options() and (name, value) != _ALWAYS_THERE]
-    unused += ["password without user"] * bool(password and not user)
+    unused += ["password without user"] * bool(password and "user" not in client)
     return Conf(
         settings, client, master == "rank0", seconds("close_timeout", CLOSE_S), rank0, scheme.startswith("etcd"), unused
     )

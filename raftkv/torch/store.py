@@ -8,6 +8,7 @@ this module references every store until it is closed, and a store references it
 
 import os
 from datetime import timedelta
+from operator import index
 from typing import Any, Callable, Final, TypeVar
 
 import torch.distributed as dist
@@ -91,6 +92,7 @@ class RaftKVStore(dist.Store):
 
     def add(self, key: str | bytes, amount: int) -> int:
         """Add to a number atomically, and return the new number. A missing key counts as 0."""
+        amount = index(amount)  # TCPStore refuses a float, too
         return translated(lambda: self._store.add(key, amount))
 
     def compare_set(self, key: str | bytes, expected: str | bytes, desired: str | bytes) -> bytes:
@@ -106,7 +108,7 @@ class RaftKVStore(dist.Store):
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait until all keys exist, for at most `timeout`. None means the store's timeout."""
-        seconds = self._seconds() if timeout is None else timeout.total_seconds()
+        seconds = self._seconds(timeout)
         translated(lambda: self._store.wait(keys, seconds))
 
     def delete_key(self, key: str | bytes) -> bool:
@@ -171,7 +173,7 @@ class RaftKVStore(dist.Store):
 
         `timeout` limits the wait. None means the store's timeout.
         """
-        seconds = self._seconds() if timeout is None else timeout.total_seconds()
+        seconds = self._seconds(timeout)
         translated(lambda: self._store.barrier(key, world_size, seconds))
 
     def close(self) -> None:
@@ -182,8 +184,11 @@ class RaftKVStore(dist.Store):
             translated(self._opened.close)
             self._client.close()
 
-    def _seconds(self) -> float:
-        seconds: float = self.timeout.total_seconds()
+    def _seconds(self, timeout: object = None) -> float:
+        """A call's timeout, or for None the store's. Raises TypeError, as TCPStore does."""
+        if not (timeout is None or isinstance(timeout, timedelta)):
+            raise TypeError(f"timeout must be a datetime.timedelta, not {timeout!r}")
+        seconds: float = (self.timeout if timeout is None else timeout).total_seconds()
         return seconds
 
 

@@ -6,6 +6,8 @@ only when a handler is made. Otherwise a program that imports elastic.py first w
 
 from typing import Any, Callable
 
+from raftkv.torch import launcher
+
 
 def create(params: Any) -> Any:
     """Make the handler, as `raftkv.torch.elastic.create` does."""
@@ -16,4 +18,5 @@ def create(params: Any) -> Any:
 
 def entry() -> Callable[[Any], Any]:
     """The value of the entry point in the group `torchrun.handlers`."""
+    launcher.prepare()
     return create

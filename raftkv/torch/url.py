@@ -7,10 +7,11 @@ module does not need torch.
 from typing import Any, Final, Mapping, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from raftkv.client.options import login_of, tls_of
 from raftkv.client.recipes.rendezvous.round import round_ended
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
-from raftkv.errors import ConfigError, LockLost, RaftKVError
+from raftkv.errors import ConfigError, LockLost, RaftKVError, UserEmpty
 
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"
@@ -64,7 +65,7 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
     ttl_s = read_seconds("ttl", query.pop("ttl"), url) if "ttl" in query else TTL_S
     login, _, endpoints = parts.netloc.rpartition("@")
     user, _, password = login.partition(":")
-    client = client_arguments(query, user, password, url)
+    client = client_arguments(query, user, password, url, environment)
     return RendezvousTarget(endpoints, run_id, round_, ttl_s, client, rank, world_size)
 
 
@@ -79,8 +80,13 @@ def _read_query(text: str, url: str) -> dict[str, str]:
     return query
 
 
-def client_arguments(query: Mapping[str, str], user: str, password: str, url: str) -> dict[str, Any]:
+def client_arguments(
+    query: Mapping[str, str], user: str, password: str, url: str, environment: Mapping[str, str]
+) -> dict[str, Any]:
     """The timeout, cluster name, login and TLS settings, as arguments of `raftkv.Client`.
+
+    The variables in `environment` give the login and the TLS files that are left out, so that no command line and no
+    URL needs a password.
 
     Raises ConfigError for an option that is not in CLIENT_OPTIONS or has a wrong value. Its message begins with `url`.
     """
@@ -96,11 +102,17 @@ def client_arguments(query: Mapping[str, str], user: str, password: str, url: st
             raise ConfigError(f"{url}: client_timeout must be below {CALL_TIMEOUT_S_MAX:g} seconds")
     if "cluster_name" in query:
         found["cluster_name"] = query["cluster_name"]
-    if user:
-        found["user"], found["password"] = unquote(user), unquote(password)
+    try:
+        found_user, found_password = login_of({"--user": unquote(user)} if user else {}, environment)
+        found_tls = tls_of({}, environment)
+    except ValueError as error:
+        raise ConfigError(f"{url}: {error}") from None
+    if user or found_user:
+        found["user"], found["password"] = unquote(user) or found_user, unquote(password) or found_password or ""
     files = [name for name in _TLS_FILES if name in query]
-    if read_flag("tls", query["tls"], url) if "tls" in query else files:
-        found["tls"] = Tls(query.get("ca_file"), query.get("cert_file"), query.get("key_file"))
+    if read_flag("tls", query["tls"], url) if "tls" in query else files or found_tls:
+        given = Tls(query.get("ca_file"), query.get("cert_file"), query.get("key_file"))
+        found["tls"] = given if files else found_tls or given
     elif files:
         raise ConfigError(f"{url}: tls={query['tls']} contradicts {', '.join(files)}: leave out one of them")
     return found
@@ -108,6 +120,8 @@ def client_arguments(query: Mapping[str, str], user: str, password: str, url: st
 
 def explained(error: RaftKVError) -> str:
     """Format a store's error for the user of a job. If the round has expired, add advice on the option `ttl`."""
+    if isinstance(error, UserEmpty):  # its own advice is for the command line
+        return f"{error.code}: the cluster needs a login: set RAFTKV_USER and RAFTKV_PASSWORD"
     text = f"{error.code}: {error.message}"
     if isinstance(error, LockLost) and error.message == round_ended().message:
         text += (

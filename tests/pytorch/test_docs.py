@@ -8,8 +8,9 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import finish, torch_environment
+from .conftest import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = (DOCS / "quick-start.md", DOCS / "torch.md")
@@ -21,7 +22,7 @@ SRUN = """#!/bin/sh
 for task in $(seq $SLURM_JOB_NUM_NODES); do "$@" & tasks="$tasks $!"; done
 for task in $tasks; do wait $task || exit 1; done
 """
-COPIES = {"An elastic job": 3, "Kubernetes": 2, "On an etcd cluster": 2}
+COPIES = {"An elastic job": 3, "Spot machines and Kubernetes": 2, "On an etcd cluster": 2}
 """In how many terminals or pods a command runs."""
 QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 
@@ -39,8 +40,7 @@ def blocks(language):
 
 def commands():
     for heading, text in blocks("sh"):
-        name = "Kubernetes" if "$POD_IP" in text else heading
-        yield pytest.param(name, text, id=name, marks=() if name in QUICK else pytest.mark.long)
+        yield pytest.param(heading, text, id=heading, marks=() if heading in QUICK else pytest.mark.long)
 
 
 @pytest.fixture
@@ -67,6 +67,7 @@ def environment(folder, shared_cluster):
         "RAFTKV_ENDPOINTS": shared_cluster.endpoints,
         "XDG_STATE_HOME": str(folder),
         "EPOCHS": "2",
+        "STEPS": "20",
         "SLURM_JOB_ID": "4711",
         "SLURM_JOB_NUM_NODES": "2",
         "SLURM_GPUS_ON_NODE": "1",
@@ -88,6 +89,46 @@ def test_a_command(name, text, start, folder, environment, shared_cluster, ports
         said = "".join(finish(shell, 400) for shell in shells)
     assert "train.py" not in text or "epoch 1 with" in said
     assert "sweep.txt" not in text or said.count("training with rate 0.") == 3
+
+
+SLOW_SAVE = """import time, torch
+def save(state, name, save=torch.save):
+    print("saving step", state["step"], flush=True)
+    time.sleep({})
+    save(state, name)
+torch.save = save
+"""
+
+
+@pytest.mark.parametrize(("preemptions", "save_s"), [(1, 1), pytest.param(20, 25, marks=pytest.mark.long)])
+def test_preemptions_lose_no_saved_step(start, folder, environment, shared_cluster, preemptions, save_s):
+    """Each replacement starts at once. It is no spare, so that nothing but the state of the old node lets it wait."""
+    (text,) = (text for _, text in blocks("sh") if "preemptible.py" in text)
+    text = text.replace("raftkv:2379", shared_cluster.endpoints).replace("--rdzv-conf=spares=1", "")
+    script = folder / "preemptible.py"
+    training = script.read_text().replace("# train here", "; time.sleep(0.05)")
+    script.write_text(SLOW_SAVE.format(save_s) + training)
+    environment |= {"STEPS": "1000000", "JOB_NAME": f"preempted-{preemptions}"}
+    pods = [start("sh", "-ec", f"cd {folder}\n{text}", **environment) for _ in range(2)]
+
+    def steps(what):
+        return sorted(int(step) for pod in pods for step in re.findall(rf"{what} step (\d+)", output_of(pod)))
+
+    def wait_for_group(number):
+        def seen():
+            return [output_of(pod)[-2000:] for pod in pods[-3:]]
+
+        wait_until(lambda: len(steps("from")) == 2 * number, f"group {number}", deadline_s=150, seen=seen)
+
+    running = pods.copy()
+    for number in range(1, preemptions + 1):
+        wait_for_group(number)
+        running.pop(number % 3 == 0).terminate()  # the older or the newer one
+        pods.append(start("sh", "-ec", f"cd {folder}\n{text}", **environment))
+        running.append(pods[-1])
+    wait_for_group(preemptions + 1)
+    assert steps("from")[::2] == steps("from")[1::2] == [0, *steps("saving")]
+    assert len(list(folder.glob("round-*.pt"))) == preemptions
 
 
 def test_the_lock_in_python(start, folder, environment):

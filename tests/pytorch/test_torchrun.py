@@ -102,8 +102,11 @@ def test_the_state_of_a_finished_run_is_deleted(agent, end, shared_cluster):
     finish(agent("gone", end, conf="ttl=3"))
     with raftkv.Client(shared_cluster.endpoints) as kv:
         wait_until(
-            lambda: not kv.get("rdzv-state/gone") and not kv.range(prefix="rdzv/gone.", count_only=True).count,
-            "the keys of the run to be deleted",
+            lambda: (
+                not kv.get("rdzv-state/gone")
+                and [entry.key for entry in kv.get_prefix("rdzv/gone.")] == [b"rdzv/gone.nodes/round"]
+            ),
+            "all keys of the run but the number of its last round to be deleted",
             deadline_s=60,
         )
 

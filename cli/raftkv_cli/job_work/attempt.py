@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import sys
 from contextlib import suppress
@@ -78,6 +79,8 @@ class Setup(NamedTuple):
     """The sockets of guards.py. Each supervisor inherits them, so they stay bound for as long as any job runs."""
     directory: str = ""
     """The worker's own directory, in which the jobs run that name none."""
+    notice_seconds: float = 0.0
+    """The `notice` of the worker's pool."""
 
 
 class Attempt:
@@ -184,6 +187,8 @@ class Attempt:
     def _order(self, words: list[str], descriptor: int) -> Order:
         setup, directory = self._setup, os.path.expanduser(self._claim.job.directory)
         environment = {
+            # torchrun would kill its ranks 30 s after SIGTERM.
+            "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(max(setup.grace_seconds, setup.notice_seconds))),
             **setup.variables,
             **({"PWD": os.path.abspath(directory)} if directory else {}),
             **launch.job_variables(self._started),

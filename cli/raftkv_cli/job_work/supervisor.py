@@ -20,7 +20,8 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv_cli.supervision.supervisor import NEVER, Supervisor, lease_clock, read_process
+from raftkv_cli.job_work.stopping import JobSupervisor
+from raftkv_cli.supervision.supervisor import NEVER, lease_clock, read_process
 
 PR_SET_CHILD_SUBREAPER: Final = 36
 CHUNK_BYTES: Final = 64 * 1024
@@ -193,7 +194,7 @@ def supervise(order: Order, signals: int) -> Ending:
     os.close(writing)
     with suppress(OSError):  # there is no record, or its disk is full
         os.write(order.record_descriptor, f"{child.pid} {identity_of(child.pid)}\n".encode())
-    output, supervisor = Output(reading, order.log_path), Supervisor(child.pid, is_adopting=is_adopting)
+    output, supervisor = Output(reading, order.log_path), JobSupervisor(child.pid, is_adopting=is_adopting)
     was_stopped, had_kill, is_late = False, False, False
     # In each round, every reason to stop the job adds its grace period to `graces`, and the earliest deadline wins.
     while True:

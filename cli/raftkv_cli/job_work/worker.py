@@ -22,7 +22,7 @@ from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.common.printable import printable
-from raftkv.errors import LeaseNotFound, PermissionDenied
+from raftkv.errors import LeaseNotFound, PermissionDenied, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of
@@ -36,6 +36,8 @@ from raftkv_cli.stop_signals import STOPPING, should_count
 
 TTL_SECONDS: Final = 300.0
 GRACE_SECONDS: Final = 30.0
+NOTICE_AGE_SECONDS_MAX: Final = 60.0
+NOTICE_READ_SECONDS: Final = 2.0
 MESSAGES_MAX: Final = 1000
 PR_SET_DUMPABLE: Final = 4
 
@@ -142,12 +144,31 @@ async def serve(
         written: set[str] = set()
         server = LogServer(kv, setup.machine, written)
         serving = [server.serve(prefix_of(name), launch.log_directory(setup.logs, name)) for name in queues]
-        await side_by_side(run_jobs(setup, machine, gpus, idle_timeout, written), *serving)
+        notice = PoolNotice(kv, options["pool"])
+        await side_by_side(run_jobs(setup, machine, gpus, notice, idle_timeout, written), *serving)
         if not received:
             setup.say("ending, because no job has run within --idle-timeout")
 
 
-async def run_jobs(setup: Setup, machine: Machine, gpus: Gpus, idle_timeout: float | None, written: set[str]) -> None:
+class PoolNotice:
+    """The `notice` of the worker's pool. It is read when a job starts, at most once in NOTICE_AGE_SECONDS_MAX."""
+
+    def __init__(self, kv: raftkv.AsyncClient, pool: str) -> None:
+        self._pool = kv.pool(pool) if pool else None
+        self._seconds = 0.0
+        self._outdated = Deadline(0)
+
+    async def seconds(self) -> float:
+        if self._pool is not None and self._outdated.has_passed:
+            with suppress(RaftKVError, TimeoutError):  # the last value will do, and the job must not be delayed
+                self._seconds = (await asyncio.wait_for(self._pool.info(), NOTICE_READ_SECONDS)).settings["grace"]
+                self._outdated = Deadline(NOTICE_AGE_SECONDS_MAX)
+        return self._seconds
+
+
+async def run_jobs(
+    setup: Setup, machine: Machine, gpus: Gpus, notice: PoolNotice, idle_timeout: float | None, written: set[str]
+) -> None:
     """Runs the machine, and tells it which of its GPUs are lost. Keeps the logs of its running jobs in `written`."""
 
     def on_change() -> None:
@@ -155,7 +176,8 @@ async def run_jobs(setup: Setup, machine: Machine, gpus: Gpus, idle_timeout: flo
         machine.set_lost_devices(gpus.lost, gpus.problem)
 
     async def run_job(started: Started) -> None:
-        attempt = Attempt(setup, replace(started, devices=gpus.names_for_job(started.devices)))
+        with_notice = setup._replace(notice_seconds=await notice.seconds())
+        attempt = Attempt(with_notice, replace(started, devices=gpus.names_for_job(started.devices)))
         written.add(attempt.log_path)
         try:
             await attempt.run()

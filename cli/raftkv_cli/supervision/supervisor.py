@@ -38,6 +38,7 @@ class Process(NamedTuple):
     ignored_signals: int
     """One bit for each signal."""
     state: bytes
+    caught_signals: int = 0
 
 
 class Supervisor:
@@ -65,9 +66,13 @@ class Supervisor:
         """Sends SIGTERM, and schedules SIGKILL. A further call can only bring SIGKILL forward."""
         if not self.is_stopping:  # a second SIGTERM could interrupt the writing of a checkpoint
             self.is_stopping = True
-            self.send(signal.SIGTERM)
+            self.terminate()
             self.send(signal.SIGCONT)
         self.kill_after(grace_seconds)
+
+    def terminate(self) -> None:
+        """Sends SIGTERM to all processes."""
+        self.send(signal.SIGTERM)
 
     def kill_after(self, seconds: float) -> None:
         """Schedules SIGKILL, unless it is due earlier. `kill_if_due` sends it."""
@@ -185,8 +190,8 @@ def read_process(pid: int) -> Process:
     """Raises OSError if the process has ended, or there is no /proc."""
     with open(f"/proc/{pid}/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
-    # Counted from the state, these fields are starttime, ppid, pgrp and sigignore.
-    return Process(int(fields[19]), pid, int(fields[1]), int(fields[2]), int(fields[30]), fields[0])
+    # Counted from the state, these fields are starttime, ppid, pgrp, sigignore and sigcatch.
+    return Process(int(fields[19]), pid, int(fields[1]), int(fields[2]), int(fields[30]), fields[0], int(fields[31]))
 
 
 def read_processes(pids: Iterable[int]) -> Iterator[Process]:

@@ -10,6 +10,7 @@ from functools import partial, wraps
 from typing import Any, Callable, Final, Iterable, Iterator, TypeVar
 
 from celery import states
+from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import Reject
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult
@@ -18,6 +19,7 @@ from kombu.utils import json
 
 from raftkv import Get, KeyValue, ModRevision, Put, RangeResult
 from raftkv.client.process import clock
+from raftkv.client.process.private_names import require
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
 from raftkv.errors import Compacted, RaftKVError
@@ -364,6 +366,15 @@ def _with_deadline(get: Callable[..., T]) -> Callable[..., T]:
     return call
 
 
+require(
+    "celery",
+    "5.7",
+    {
+        AsyncResult: "_maybe_set_cache",
+        KeyValueStoreBackend: "._cache _encode _ensure_not_eager _get_result_meta _get_task_meta_for _store_result "
+        "_save_group _restore_group _delete_group",
+    },
+)
 AsyncResult.get = AsyncResult.wait = _with_deadline(AsyncResult.get)
 
 

@@ -12,8 +12,10 @@ from urllib.parse import unquote
 
 import kombu.connection
 import kombu.utils.url
+from kombu.transport import virtual
 
 import raftkv.integrations.celery.alias  # noqa: F401  # a failover finds the transport by its scheme
+from raftkv.client.process.private_names import require
 from raftkv.errors import ConfigError
 from raftkv.integrations.celery.address import NOT_ENCODED, parse, without_password
 
@@ -107,6 +109,17 @@ def _sanitize_url(original: Callable[..., Any], url: Any, *args: Any, **options:
     return without_password(url, *args, **options) if _is_ours(url) else original(url, *args, **options)
 
 
+require(
+    "kombu",
+    "5.7",
+    {
+        kombu.connection: "parse_url",
+        kombu.connection.Connection: "_init_params ._initial_params",
+        kombu.utils.url: "sanitize_url",
+        virtual.Channel: "_put _get _size _purge _delete _new_queue _has_queue ._queue_bind _lookup",
+        virtual.exchange.FanoutExchange: "._put_fanout",
+    },
+)
 _wrap(kombu.connection, "parse_url", _parse_url)
 _wrap(kombu.connection.Connection, "_init_params", _init_params)
 _wrap(kombu.utils.url, "sanitize_url", _sanitize_url)

@@ -17,6 +17,7 @@ from celery import beat
 from celery.utils.log import get_logger
 
 from raftkv import Lock, Put
+from raftkv.client.process.private_names import require
 from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, find_broker
 
@@ -24,6 +25,8 @@ WAIT_S: Final = 5.0
 """How long one attempt to become the leader waits, before beat checks whether it has to stop."""
 
 logger = get_logger(__name__)
+
+require("celery", "5.7", {beat.Scheduler: "._heap reserve"})
 
 
 class Scheduler(beat.Scheduler):

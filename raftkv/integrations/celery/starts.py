@@ -14,9 +14,12 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from billiard.einfo import ExceptionInfo
 from celery import current_app, signals
+from celery.concurrency.base import BasePool
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
+from celery.worker.request import Request
 
+from raftkv.client.process.private_names import require
 from raftkv.errors import RaftKVError
 from raftkv.integrations.celery.puller import Puller
 from raftkv.integrations.celery.receiver import OUTAGE_S
@@ -27,6 +30,16 @@ if TYPE_CHECKING:
 IN_PROCESS = frozenset(f"celery.concurrency.{name}" for name in ("solo", "thread", "gevent", "eventlet"))
 
 logger = get_logger(__name__)
+
+require(
+    "celery",
+    "5.7",
+    {
+        BasePool: "on_apply",
+        Request: "._on_ack ._on_reject message on_accepted",
+        Request.execute_using_pool: ".accept_callback",
+    },
+)
 
 
 def install() -> None:

@@ -44,7 +44,7 @@ def main(end: str, code: int = 0) -> None:
     while not ended.item():
         time.sleep(0.05)  # a step of work
         if os.getppid() != agent:
-            os._exit(1)  # the host is lost: torchrun's workers do not end with an agent that is killed
+            os._exit(1)  # the host is lost: without raftkv's backend, nothing else ends this process
         ended = torch.tensor([float(rank == 0 and os.path.exists(end))])
         dist.all_reduce(ended)
     sys.stdout.write(f"rank {rank} has finished\n")

@@ -64,3 +64,15 @@ def test_tls_is_switched_on(query):
 @pytest.mark.parametrize("query", ["", "tls=0", "tls=False", "tls=no"])
 def test_tls_is_left_off(query):
     assert not read_url(f"raftkv://a:2379/run?{query}", {}).client.get("tls")
+
+
+def test_the_variables_give_what_the_url_leaves_out():
+    variables = {"RAFTKV_USER": "ann", "RAFTKV_PASSWORD": "se%41cret", "RAFTKV_INSECURE_SKIP_TLS_VERIFY": "1"}
+
+    def client(url):
+        found = read_url(url, variables).client
+        return found["user"], found["password"], "tls" in found
+
+    assert client("raftkv://a:1/run") == ("ann", "se%41cret", True)
+    assert client("raftkv://bob@a:1/run?tls=0") == ("bob", "se%41cret", False)
+    assert client("raftkv://bob:own@a:1/run") == ("bob", "own", True)

@@ -28,6 +28,7 @@ from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDen
 PREFIX: Final = b"rdzv/"
 CLOSED_PREFIX: Final = b"rdzv-closed/"
 RANKS: Final = b"ranks"  # the key below a round's prefix that names the participants, if they have ranks
+REPORTS_RANKS: Final = b"reports-ranks"  # exists beside it if the ranks keep keys below `alive_prefix`
 RANKS_BYTES_MAX: Final = 512 * 1024
 CLOSED_TTL_S: Final = 600.0  # of the key below CLOSED_PREFIX
 RECORD_TTL_S: Final = 86_400.0  # One day, so that a participant that was cut off can still read the reason
@@ -239,6 +240,12 @@ def shared_lease_id(name: bytes) -> int:
 def round_prefix(run_id: str, round_: int) -> bytes:
     """The prefix of all keys of a round."""
     return PREFIX + f"{run_id}/{round_}/".encode()
+
+
+def alive_prefix(prefix: bytes) -> bytes:
+    """The prefix of the keys that the ranks of a round keep on leases of their own. They do not end with the round."""
+    run, _, round_ = prefix[:-1].rpartition(b"/")
+    return b"%s/alive/%s/" % (run, round_)
 
 
 def closed_key(prefix: bytes, token: Revision) -> bytes:

@@ -5,7 +5,8 @@ There are four kinds of runs. Each kind stores the facts that are shown here bes
 - torchrun: the key `rdzv-state/RUN`, and those of torchrun/records.py. The rounds `RUN.<16 hex digits>` belong to it,
   and with agents up to version 0.3.2 also `RUN.agents`.
 - init method (`raftkv://`): while the ranks meet, the round `RUN` names the attempt, and the ranks are in the round
-  `RUN.ATTEMPT.meeting` (torch/meeting.py). After that they are in the key `ranks` of the round `RUN.<16 hex digits>`.
+  `RUN.ATTEMPT.meeting` (torch/meeting.py). After that they are in the key `ranks` of the round `RUN.<16 hex digits>`,
+  and each keeps a key below `alive_prefix` while it runs.
 - torchft: the round `RUN.torchft` (torchft_quorum.py), and its generation, which outlives it (torchft_generation.py).
 - store: any other round of `kv.rendezvous`. It does not know its participants.
 """
@@ -33,7 +34,15 @@ from raftkv.client.recipes.rendezvous.model import (
     state_by_lease,
     unseen,
 )
-from raftkv.client.recipes.rendezvous.round import CLOSED_PREFIX, PREFIX, RANKS, close_round, round_prefix
+from raftkv.client.recipes.rendezvous.round import (
+    CLOSED_PREFIX,
+    PREFIX,
+    RANKS,
+    REPORTS_RANKS,
+    alive_prefix,
+    close_round,
+    round_prefix,
+)
 from raftkv.client.recipes.rendezvous.torchft_generation import OWNER_PREFIX, Generation
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
@@ -265,8 +274,17 @@ async def _read_init_method(kv: ClientOperations, found: FoundRun) -> Rendezvous
             return RendezvousRun(found.run, INIT_METHOD, found.round, state, size, size, ranks)
     met = [key for prefix in found.rounds if (key := await kv.get_kv(prefix + RANKS)) is not None]
     last = max(met, key=lambda key: key.create_revision, default=None)
-    ranks = [] if last is None else [Participant(*row, "present") for row in enumerate(json.loads(last.value))]
-    state = GONE if last is None else await state_by_lease(kv, last, "running")
+    if last is None:
+        return RendezvousRun(found.run, INIT_METHOD, found.round, GONE, 0, 0, [])
+    prefix = last.key.removesuffix(RANKS)
+    alive = {key.key for key in (await kv.range(prefix=alive_prefix(prefix), keys_only=True)).kvs}
+    is_reported = await kv.get_kv(prefix + REPORTS_RANKS) is not None
+    absent = "missing" if is_reported else "unknown"
+    ranks = [
+        Participant(rank, name, "present" if alive_prefix(prefix) + b"%d" % rank in alive else absent)
+        for rank, name in enumerate(json.loads(last.value))
+    ]
+    state = "running" if alive else GONE if is_reported else await state_by_lease(kv, last, "open")
     return RendezvousRun(found.run, INIT_METHOD, found.round, state, len(ranks), len(ranks), ranks)
 
 

@@ -17,19 +17,22 @@ The keys below the prefix:
 """
 
 import json
+import re
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations
+from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds, repeat_wait
-from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, Round, RoundIncarnation
+from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, REPORTS_RANKS, Round, RoundIncarnation
 from raftkv.client.results import TxnResult, WaitResult
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, as_bytes, check_list, check_number, wait_values
-from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Range, Value, missing
+from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Range, Value, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import (
     DeadlineExceeded,
@@ -56,6 +59,11 @@ TXN_BYTES: Final = 1024 * 1024  # of keys and values; raftkv and etcd accept req
 FOREVER_S: Final = 1e6
 NAMES_MAX: Final = 10  # the most keys that an error message names
 MISSING_S: Final = 2.0  # for finding out which keys are missing, after the caller's timeout
+_ADDRESS_KEY: Final = re.compile(rb"(.*//[a-z]+//)\d+(/(?:rank_)?\d+)?", re.DOTALL)
+"""The key in which a rank of gloo writes its address, or, without the last part, rank 0 of NCCL the id of a group.
+
+Group 1 is the prefix of the process group.
+"""
 
 T = TypeVar("T")
 Repeater = Callable[[Callable[[], Awaitable[Any]], bool], Awaitable[Any]]
@@ -144,7 +152,34 @@ class AsyncStore(PickledByArguments):
             LockLost: The round has ended.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write(lambda kv: kv.put(self._key(key), value, lease=self._lease_id, timeout=self._write_timeout))
+        name = self._key(key)
+        address = _ADDRESS_KEY.fullmatch(name)
+        if address is None or not await self._set_first_address(address, value):
+            await self._write(lambda kv: kv.put(name, value, lease=self._lease_id, timeout=self._write_timeout))
+
+    async def _set_first_address(self, address: re.Match[bytes], value: Bytes) -> bool:
+        """Write a rank's address unless it has one. Otherwise delete the old addresses of gloo, and return False.
+
+        A rank writes its address once, before it reads any other. So if its key exists, it is the first rank of a new
+        start, and all addresses of its process group are those of an earlier start.
+        """
+        put, old = Put(address[0], value, lease=self._lease_id), [Delete(prefix=address[1])] if address[2] else []
+        done = await self._write(
+            lambda kv: kv.txn().if_(exists(address[0])).then(*old).else_(put).commit(timeout=self._write_timeout)
+        )
+        if done:
+            self._warn_of_earlier_start("had the addresses of a process group")
+        return not done
+
+    def _warn_of_earlier_start(self, found: str) -> None:
+        run_id, round_ = printable(self._round.prefix).split("/")[1:3]
+        warn(
+            "round %s of run %r %s from an earlier start. Ranks that have read old keys may hang or go on too early: "
+            "give each start a round of its own (torch-proxy: --round), or wait until the round has expired",
+            round_,
+            run_id,
+            found,
+        )
 
     async def get(self, key: Bytes, timeout: float | None = None) -> bytes:
         """Wait until a key exists, and return its value.
@@ -531,7 +566,11 @@ class AsyncStore(PickledByArguments):
         arrived = await self._write(lambda kv: kv.increment(name + b"/n", lease=lease, timeout=timeout))
         if arrived >= world_size:
             with _after_a_write():
-                await self._write(lambda kv: kv.put(name + b"/open", "", lease=lease, timeout=timeout))
+                opened = await self._write(
+                    lambda kv: kv.put(name + b"/open", "", lease=lease, prev_kv=True, timeout=timeout)
+                )
+            if opened.prev_kv is not None:
+                self._warn_of_earlier_start(f"has the open barrier {printable(key)!r}, probably")
         return arrived
 
     async def _wait_until_open(self, key: Bytes, deadline: Deadline) -> bool:
@@ -576,7 +615,8 @@ class AsyncStore(PickledByArguments):
         """Record the names of the participants by rank, so that `raftkv rendezvous` can show them."""
         text = json.dumps(names)
         if len(text) <= RANKS_BYTES_MAX:
-            await self._write(lambda kv: kv.put(self._round.prefix + RANKS, text, lease=self._lease_id))
+            keys = {RANKS: text, REPORTS_RANKS: ""}
+            await self._commit([], *(Put(self._round.prefix + key, keys[key], lease=self._lease_id) for key in keys))
 
     # For the TCPStore proxy, whose clients wait and read in separate requests.
 

@@ -54,6 +54,7 @@ const LOOKS = {
   missing: ["warning", "critical"],
   spare: ["ring", "quiet"],
   stopping: ["clock", "warning"],
+  leaving: ["clock", "warning"],
   finished: ["check", "quiet"],
   waiting: ["clock", "warning"],
   failed: ["cross", "critical"],

@@ -11,6 +11,7 @@ from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.round import Round, round_ended
 from raftkv.client.recipes.rendezvous.store import AsyncStore
+from raftkv.client.recipes.rendezvous.torchrun.node import TRANSITIONS, Node, State
 from raftkv.client.recipes.rendezvous.torchrun.presence import Presence
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import End, RecordCopy, Refused
 from raftkv.client.recipes.rendezvous.torchrun.records import (
@@ -18,19 +19,16 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     CLOSED,
     ENDED,
     FAILED,
-    FINISHED,
-    GAVE_UP,
-    READY,
     RUNNING,
     WAITING,
     WORKERS_STORE,
-    WORKING,
-    Node,
     Run,
     listed,
 )
+from raftkv.client.recipes.rendezvous.torchrun.rules import LEAVING_NOTE, STOPPING_NOTE
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
+from raftkv.client.recipes.rendezvous.torchrun.view import read_census
 from raftkv.common.printable import printable
 from raftkv.errors import Compacted, LeaseNotFound, RaftKVError, WatchCompacted
 
@@ -79,7 +77,10 @@ class Agent:
         self._record = RecordCopy(kv, settings, self._changes)
         self._presence = Presence(kv, settings, self._record, self._changes, self._wanted)
         node_id = f"{self._presence.lease_id:x}"
-        self._node = Node(node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0)
+        size = settings.size_min, settings.size_max
+        self._node = Node(
+            node_id, settings.address, os.getpid(), settings.lost_after_s, settings.wants_rank_0, size=size
+        )
         self._had_place = False
         self._was_awaited = False
         """Whether this node has seen the run waiting for nodes, and so belongs to this run and not to a later one."""
@@ -89,6 +90,8 @@ class Agent:
         self._is_in_trouble = False
         self._last_note = ""
         """What the coordinator's note said at the last report; empty if there was none."""
+        self._has_seen_saving = False
+        """Whether a note has said during this wait that workers of the last round have not ended yet."""
 
     @property
     def rank(self) -> int:
@@ -122,12 +125,14 @@ class Agent:
         elif not self.is_round_over:
             self._log_trouble("the workers go on without the cluster")
 
-    async def join(self, *, has_failed: bool = False, is_restartable: bool = False) -> Run:
+    async def join(self, *, has_failed: bool = False, is_restartable: bool = False, stop_s: float = 0.0) -> Run:
         """Wait for a place in the next round. The workers of the previous round must have stopped.
+
+        `stop_s` is how long this node's workers may take to stop.
 
         Raises RunEnded, NoRound or Refused. Raises RaftKVError if the cluster refuses this client or was never reached.
         """
-        self._update_node(state=READY, has_failed=has_failed, is_restartable=is_restartable)
+        self._become(State.WAITING, has_failed=has_failed, is_restartable=is_restartable, stop_s=stop_s)
         await self._quit_round()
         deadline = Deadline(self.settings.join_s)
         while True:
@@ -136,7 +141,7 @@ class Agent:
             if (run := await self._wait_for_place(deadline)) is not None:
                 break
         self.round, self._had_place, self._lapses_before = run, True, self._presence.lapses
-        self._update_node(state=WORKING, round=run.round, has_failed=False)
+        self._become(State.TRAINING, round=run.round, has_failed=False)
         self._log(
             f"{self._title}, round {run.round}: this node is rank {self.rank} (nodes: {len(run.ids)}); "
             f"joined: {run.joined}; left: {run.left}; cause: {printable(run.cause)}"
@@ -149,7 +154,7 @@ class Agent:
         run = await through_outages(self._kv, deadline, self._title, self._record.enter)
         self._update_node(round=0)
         self._presence.start()
-        if run.previous_state and not run.round:
+        if run.previous_state and not run.ids:
             before = f"{run.previous_state}: {printable(run.previous_cause)}"
             self._log(f"{self._title} begins again. This is a new run with its id; the last one is {before}")
 
@@ -169,8 +174,9 @@ class Agent:
 
         Returns None if the run has ended and this node begins a new one.
         """
-        report_at, behind, behind_since = monotonic() + FIRST_REPORT_S, "", 0.0
-        self._last_note, state_at_timeout = "", ""
+        report_at, behind, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0
+        self._last_note, self._has_seen_saving, state_at_timeout = "", False, ""
+        is_extended = False
         while True:
             self._presence.check()
             run, trouble = self._record.run, self._presence.trouble
@@ -191,9 +197,13 @@ class Agent:
             # `join_timeout` does not apply to that wait, and it is logged only once for each round.
             if run.state == RUNNING and self._node.id not in run.ids and self._presence.published == self._node:
                 if behind != run.round_name:
-                    behind, behind_since, report_at = run.round_name, monotonic(), monotonic() + POLL_EVERY_S
-                self._check_place_may_come(run, monotonic() - behind_since)
-                deadline, every_s, state_at_timeout = Deadline(self.settings.join_s), float("inf"), ""
+                    behind, report_at = run.round_name, monotonic() + POLL_EVERY_S
+                    refuse_at = monotonic() + run.lost_after_s + EXPIRY_S  # a lost node has been noticed by then
+                if monotonic() > refuse_at:
+                    await self._check_place_may_come(run)
+                    refuse_at = monotonic() + SHORT_REQUEST_S
+                deadline, every_s = Deadline(self.settings.join_s), float("inf")
+                state_at_timeout, is_extended = "", False
             else:
                 if behind:  # the round has just ended, and the coordinator's note may still be that of a running one
                     report_at = max(report_at, monotonic() + FIRST_REPORT_S)
@@ -202,19 +212,28 @@ class Agent:
             # so that the error does not name those nodes, too. The coordinator may have left, and its note with it.
             if not state_at_timeout and deadline.remaining_s <= min(BEFORE_TIMEOUT_S, self.settings.join_s / 10):
                 state_at_timeout = await self._awaited(run, without_note=self._last_note)
+            # No round can begin while old workers save, so the time that they may take is added once.
+            if deadline.has_passed and self._has_seen_saving and not is_extended:
+                deadline, state_at_timeout, is_extended = Deadline(run.stop_s + self.settings.last_call_s), "", True
+                continue
             if deadline.has_passed:
                 text = f"no round has begun within join_timeout ({self.settings.join_s:g} s)"
                 raise NoRound(f"{self._title}: {text}; {state_at_timeout}")
             if monotonic() >= report_at:
                 report_at = monotonic() + every_s
                 self._log(f"{self._title} waits for round {run.round + 1}: {await self._awaited(run)}")
-            else:
+            elif self._record.run is run:  # otherwise the record has changed during a request
                 await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
 
-    def _check_place_may_come(self, run: Run, waited_s: float) -> None:
-        """Raise Refused if the round is full, and this node has waited long enough for a lost node to be noticed."""
-        may_wait = self.settings.is_spare or self._had_place or len(run.ids) < run.size_max
-        if not may_wait and waited_s > run.lost_after_s + EXPIRY_S:
+    async def _check_place_may_come(self, run: Run) -> None:
+        """Raise Refused if the round is full, and none of its nodes is leaving or lost."""
+        if self.settings.is_spare or self._had_place or len(run.ids) < run.size_max:
+            return
+        try:
+            census = await read_census(self._kv, self._record.keys, run)
+        except RaftKVError:
+            return  # nothing is known, so this node goes on waiting
+        if census.keeps_all_places and self._record.run is run:
             raise Refused(
                 f"is already running on {listed(run.names)}, and --nnodes allows no more nodes. Give another job an "
                 "--rdzv-id of its own. To let this node wait as a spare, start it with --rdzv-conf=spares=1"
@@ -232,8 +251,10 @@ class Agent:
             return f"this node is out of touch with the run: {trouble.code}: {trouble.message}"
         if note is not None and note.value:
             self._last_note = printable(note.value.decode(errors="replace"))
+            self._has_seen_saving |= LEAVING_NOTE in self._last_note or STOPPING_NOTE in self._last_note
             return self._last_note
-        if run.state == RUNNING:
+        # A coordinator ends a round at once if one of its nodes waits, or if it has room for this one.
+        if run.state == RUNNING and self._node.id not in run.ids and len(run.ids) >= run.size_max:
             return f"round {run.round} has no free place; it runs on {listed(run.names)}"
         return without_note or "the node that counts the others does not answer, and is replaced when it is lost"
 
@@ -275,7 +296,7 @@ class Agent:
         RunEnded if the run has failed, was closed, or has ended in a later round.
         """
         assert self.round is not None, "it is in a round"
-        self._update_node(state=FINISHED)
+        self._become(State.FINISHED)
         deadline, report_at, run = Deadline(timeout), monotonic() + REPORT_EVERY_S, self.round
         over_since = float("inf")
         while self.end is None and not deadline.has_passed:
@@ -293,6 +314,9 @@ class Agent:
             if monotonic() >= report_at:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
+                # Workers may exit with 0 when another node is preempted. That node's end then begins a new round.
+                if LEAVING_NOTE in self._last_note:
+                    deadline = Deadline(timeout)
             await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
         if self.end is None:
             self._log(f"{self._title}: this node has finished, and leaves; {await self._awaited(run)}")
@@ -307,7 +331,7 @@ class Agent:
 
     async def give_up(self, timeout: float) -> None:
         """Report that the workers have failed and will not restart. Waits up to `timeout` seconds for the record."""
-        self._update_node(state=GAVE_UP)
+        self._become(State.GAVE_UP)
 
         def is_noted() -> bool:
             run = self._record.run
@@ -318,6 +342,14 @@ class Agent:
             self._log(f"{self._title}: this node could not report its failure, so the others will count it as lost")
         elif self.end is None:
             self._log(f"{self._title} goes on without this node")
+
+    async def begin_to_leave(self) -> None:
+        """Tell the other nodes that this one is leaving, so that its replacement waits while the workers save.
+
+        A node that has finished or given up keeps that state.
+        """
+        if State.LEAVING in TRANSITIONS[self._node.state]:
+            self._become(State.LEAVING)
 
     async def leave(self) -> None:
         """Stop, and take this node out of the run, so that the other nodes need not wait for its lease to expire."""
@@ -342,7 +374,7 @@ class Agent:
         """
         if self.round is None:
             return
-        others_work = self._node.state == FINISHED and self.end is None
+        others_work = self._node.state == State.FINISHED and self.end is None
         is_stale = self._serves_workers and (self.end is not None or self._is_replaced())
         is_over = is_stale or (self.end is not None and self.end.state == ENDED) or (self.rank == 0 and not others_work)
         lease_id = self._record.keys.workers_lease(self.round) if is_over else 0
@@ -360,12 +392,19 @@ class Agent:
         """
         if self._record.run is None or self.end is not None:
             return None
-        return None if self._node.state in (FINISHED, GAVE_UP) and self._is_replaced() else self._node
+        is_outdated = self._node.state in (State.FINISHED, State.GAVE_UP) and self._is_replaced()
+        return None if is_outdated else self._node
 
     def _is_replaced(self) -> bool:
         """Whether a later round than this node's has begun."""
         run = self._record.run
         return self.round is not None and run is not None and run.round_name != self.round.round_name
+
+    def _become(self, state: State, **fields: object) -> None:
+        """Make a transition of node.py, and change further fields of this node."""
+        before = self._node.state
+        assert state == before or state in TRANSITIONS[before], f"a node that is {before} cannot become {state}"
+        self._update_node(state=state, **fields)
 
     def _update_node(self, **fields: object) -> None:
         """Change fields of this node. `Presence` writes the change to the cluster in the background."""

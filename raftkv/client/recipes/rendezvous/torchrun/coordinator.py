@@ -11,8 +11,9 @@ from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.rendezvous.torchrun.node import Node, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, RUNNING, WAITING, Node, Run, unpack_node
+from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, RUNNING, WAITING, Run
 from raftkv.client.recipes.rendezvous.torchrun.rules import Census, awaited, following
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
@@ -91,11 +92,11 @@ class Coordinator:
         while (run := self._record.run) is not None and self._record.end is None:
             nodes = list(self._nodes.values())
             census = Census(run, nodes)
-            # If this node was lost too, the outage may have hit all nodes. The absent nodes get time to return, so that
+            # If this node was lost too, the outage may have hit all nodes. The lost nodes get time to return, so that
             # the round can continue.
-            awaits_absent = bool(census.absent) and monotonic() < self._returned_at() + run.lost_after_s
+            awaits_lost = bool(census.lost) and monotonic() < self._returned_at() + run.lost_after_s
             is_last_call_over = self._is_last_call_over(run, census)
-            later = run if awaits_absent else self._following(run, census, is_last_call_over)
+            later = run if awaits_lost else self._following(run, census, is_last_call_over)
             if later != run:
                 try:
                     await self._write(run, later)
@@ -107,22 +108,19 @@ class Coordinator:
                 is_noted = await self._write_note(awaited(run, census))
                 # Sleep only if neither the record nor a node has changed while the note was written.
                 if self._record.run is run and nodes == list(self._nodes.values()):
-                    is_timed = awaits_absent or not is_noted or not (self._enough_since is None or is_last_call_over)
+                    is_timed = awaits_lost or not is_noted or not (self._enough_since is None or is_last_call_over)
                     await self._changes.next(POLL_EVERY_S if is_timed else self._settings.keep_s)
             await asyncio.sleep(PAUSE_S)
 
     def _is_last_call_over(self, run: Run, census: Census) -> bool:
         """Whether the run has had enough ready nodes for `last_call_s`, so that a round need not wait for more."""
-        if run.state != WAITING or len(census.ready) < run.size_min:
+        if run.state != WAITING or len(census.waiting) < run.size_min:
             self._enough_since = None
         elif self._enough_since is None:
             self._enough_since = monotonic()
         return self._enough_since is not None and monotonic() >= self._enough_since + self._settings.last_call_s
 
     def _following(self, run: Run, census: Census, is_last_call_over: bool) -> Run:
-        size = self._settings.size_min, self._settings.size_max
-        if len(census.absent) == len(run.ids) and size != (run.size_min, run.size_max):
-            return run._replace(size_min=size[0], size_max=size[1])  # the id is used again with other --nnodes
         later = following(run, census, is_last_call_over=is_last_call_over)
         # The first decision of a node without a rank ends the run: all its agents had left before this node came.
         if later.state == ENDED and not self._has_decided and f"{self._key.lease:x}" not in census.ranked:
@@ -139,9 +137,11 @@ class Coordinator:
                 lease_id = (await reserve.grant(self._kv, self._settings.ttl_s, ends_work=True)).id
             prefix = keys.of_generation(run.generation)
             operations.append(Delete(prefix, prefix_range_end(prefix)))
+        if later.round != run.round:
+            operations.append(Put(keys.last_round, str(later.round)))
         operations += [Put(keys.record, later.pack(), lease=lease_id), Get(keys.record)]
         written = await self._record.write(*operations, conditions=[self._is_leading], ends_work=later.state != RUNNING)
-        if written is not None and run.round and later.round != run.round:
+        if written is not None and run.ids and later.round != run.round:
             await self._record.revoke(keys.workers_lease(run))
 
     async def _write_note(self, note: str) -> bool:

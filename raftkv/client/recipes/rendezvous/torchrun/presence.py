@@ -10,8 +10,8 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator
+from raftkv.client.recipes.rendezvous.torchrun.node import Node, State, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy
-from raftkv.client.recipes.rendezvous.torchrun.records import FINISHED, READY, WORKING, Node, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, cancel, first_of
 from raftkv.client.results import KeyValue
@@ -141,7 +141,7 @@ class Presence:
         if node is None or self._has_left(run.generation):
             return
         if not _is_up_to_date(stored, node):
-            put = Put(own_key, node.pack(), lease=run.generation if node.state == FINISHED else lease.id)
+            put = Put(own_key, node.pack(), lease=run.generation if node.state == State.FINISHED else lease.id)
             before, self.attempted = self.attempted, node
             done = await self._record.write(put, take_over, Get(lead_key), ends_work=node.round > 0)
             if done is None:
@@ -198,8 +198,9 @@ class Presence:
 def _is_up_to_date(stored: Node | None, node: Node | None) -> bool:
     """Whether the stored value already tells the coordinator all that `node` would.
 
-    The step from READY to WORKING needs no write: a ready node that has a rank in a later round counts as working.
+    The step from WAITING to TRAINING needs no write: a node that has a rank in a later round counts as training.
     """
     if stored is None or node is None:
         return False
-    return stored == node or (stored.state == READY and node.state == WORKING and stored.round < node.round)
+    has_begun = stored.state == State.WAITING and node.state == State.TRAINING and stored.round < node.round
+    return stored == node or has_begun

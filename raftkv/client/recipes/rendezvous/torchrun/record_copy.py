@@ -78,7 +78,11 @@ class RecordCopy:
     async def _begin(self, entry: KeyValue | None, ended: Run | None) -> None:
         """Write a new generation in place of `entry`, unless another agent is faster."""
         generation = self._candidate = self._candidate or draw_lease_id()
-        run = Run(generation, self._settings.size_min, self._settings.size_max)
+        stored = await self._kv.get(self.keys.last_round, b"")
+        # Older versions keep the number only in their record.
+        in_record = 0 if entry is None else TorchrunRecord.unpack(entry.value)[0].round
+        last_round = max(int(stored) if stored.isdigit() else 0, in_record)
+        run = Run(generation, self._settings.size_min, self._settings.size_max, round=last_round)
         if ended is not None:
             if ended.generation == generation:  # this agent began it, the answer was lost, and it has ended since
                 self._candidate = 0

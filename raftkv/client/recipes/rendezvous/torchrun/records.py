@@ -1,15 +1,18 @@
 """The keys and values of a run.
 
 - `rdzv-state/RUN` is the record. Its lease has the number of the generation as its id, and outlives the agents.
-- `rdzv/RUN.nodes/gGENERATION/n/ID` is a node, on the lease ID of its agent.
+- `rdzv/RUN.nodes/gGENERATION/n/ID` is a node (node.py), on the lease ID of its agent.
+- `rdzv/RUN.nodes/round` is the number of the last round. It has no lease, so that rounds rise for as long as the id is
+  used.
 - `rdzv/RUN.nodes/gGENERATION/coordinator` is on the lease of the coordinator. Its value says whom the run waits for.
 - `rdzv/RUN.NAME/0/` is the store of the workers in the round with this name, and `rdzv/RUN.NAME/1/` that of the agents.
 """
 
 import json
-from typing import Any, Final, Iterable, NamedTuple
+from typing import Final, Iterable, NamedTuple
 
 from raftkv.client.recipes.rendezvous.round import PREFIX, round_prefix, shared_lease_id
+from raftkv.client.recipes.rendezvous.torchrun.node import known_fields
 from raftkv.client.recipes.rendezvous.torchrun.older import CLOSED_STATE, REFUSING_STATE, TorchrunRecord
 from raftkv.common.printable import printable
 
@@ -26,40 +29,6 @@ ENDED: Final = "ended"
 FAILED: Final = "failed"
 CLOSED: Final = "closed"
 
-# The states of a node.
-READY: Final = "ready"
-"""The node has no workers, and waits for a round later than `Node.round`."""
-WORKING: Final = "working"
-FINISHED: Final = "finished"
-"""The node's workers have succeeded. Its key moves to the lease of the record, so that it outlives the agent."""
-GAVE_UP: Final = "gave up"
-"""The node's workers have failed, and it does not restart them."""
-
-
-class Node(NamedTuple):
-    """The value of a node's key: what an agent reports about itself."""
-
-    id: str
-    address: str
-    pid: int
-    lost_after_s: float
-    """The TTL of the node's lease."""
-    wants_rank_0: bool = False
-    is_restartable: bool = False
-    """Whether its workers may be restarted after a failure, that is, `--max-restarts` is above 0."""
-    state: str = READY
-    round: int = 0
-    """The last round in which the node had a rank."""
-    has_failed: bool = False
-    """Whether the node left that round because its workers failed."""
-
-    @property
-    def name(self) -> str:
-        return f"{self.address} (pid {self.pid})"
-
-    def pack(self) -> bytes:
-        return json.dumps(self._asdict()).encode()
-
 
 class Run(NamedTuple):
     """The record of one generation of a run. A new generation begins only when the last one has ended or expired."""
@@ -71,11 +40,11 @@ class Run(NamedTuple):
     cause: str = ""
     """Why the run is in this state."""
     round: int = 0
-    """The last round that has begun. The first is number 1."""
+    """The last round that has begun under this id, also in an earlier generation. The first is number 1."""
     round_name: str = ""
     """A random name. It tells apart two rounds with the same number, such as before and after a restore."""
     ids: tuple[str, ...] = ()
-    """The nodes of that round, by rank."""
+    """The nodes of that round, by rank. Empty until a round of this generation has begun."""
     names: tuple[str, ...] = ()
     joined: str = ""
     left: str = ""
@@ -94,6 +63,8 @@ class Run(NamedTuple):
     """The generation that this one has replaced, with its state and cause, for agents that have missed its end."""
     previous_state: str = ""
     previous_cause: str = ""
+    stop_s: float = 0.0
+    """The longest time that the workers of a node of the last round may take to stop."""
 
     @property
     def has_ended(self) -> bool:
@@ -119,7 +90,7 @@ def unpack_run(value: bytes) -> Run | None:
     """Decode a run's record. Returns None if an older version or another program wrote the value."""
     start, _, own = value.rpartition(_MARK)
     try:
-        run = Run(**_known_fields(own, Run._fields)) if start else None
+        run = Run(**known_fields(own, Run._fields)) if start else None
     except (ValueError, TypeError, AttributeError):
         return None
     older, _ = TorchrunRecord.unpack(start)
@@ -129,20 +100,6 @@ def unpack_run(value: bytes) -> Run | None:
     return run
 
 
-def unpack_node(value: bytes) -> Node | None:
-    """Decode a node's value. Returns None if it is empty or another program wrote it."""
-    try:
-        return Node(**_known_fields(value, Node._fields))
-    except (ValueError, TypeError, AttributeError):
-        return None
-
-
-def _known_fields(value: bytes, names: tuple[str, ...]) -> dict[str, Any]:
-    """Decode a JSON object, and drop the fields that are not in `names`: a later version may have added some."""
-    fields = json.loads(value).items()
-    return {name: tuple(field) if isinstance(field, list) else field for name, field in fields if name in names}
-
-
 class RunKeys:
     """The keys of the run with this id."""
 
@@ -150,6 +107,7 @@ class RunKeys:
         self.record = STATE_PREFIX + run_id.encode()
         self._name = run_id.replace("/", "_")
         self.of_all_generations = PREFIX + f"{self._name}.nodes/g".encode()
+        self.last_round = PREFIX + f"{self._name}.nodes/round".encode()
 
     def of_generation(self, generation: int) -> bytes:
         return self.of_all_generations + b"%x/" % generation

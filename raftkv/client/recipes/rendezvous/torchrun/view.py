@@ -13,16 +13,8 @@ from raftkv.client.recipes.rendezvous.model import (
     unseen,
 )
 from raftkv.client.recipes.rendezvous.torchrun import older
-from raftkv.client.recipes.rendezvous.torchrun.records import (
-    CLOSED,
-    ENDED,
-    RUNNING,
-    WAITING,
-    Run,
-    RunKeys,
-    unpack_node,
-    unpack_run,
-)
+from raftkv.client.recipes.rendezvous.torchrun.node import State, unpack_node
+from raftkv.client.recipes.rendezvous.torchrun.records import CLOSED, ENDED, RUNNING, WAITING, Run, RunKeys, unpack_run
 from raftkv.client.recipes.rendezvous.torchrun.rules import Census
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import ModRevision, Put
@@ -35,29 +27,43 @@ async def read_torchrun(kv: ClientOperations, found: FoundRun) -> RendezvousRun:
     run = unpack_run(key.value)
     if run is None:
         return await _read_older(kv, found, key)
-    entries = [entry async for part in pages(kv, RunKeys(found.run).nodes(run.generation)) for entry in part]
-    census = Census(run, filter(None, (unpack_node(entry.value) for entry in entries)))
-    state = run.state if run.has_ended or census.ready or census.working else GONE
-    number = max(run.round + (run.state == WAITING), 1)
-    size = run.size_min, run.size_max
-    return RendezvousRun(found.run, TORCHRUN, number, state, *size, _participants(run, census), run.cause)
+    census = await read_census(kv, RunKeys(found.run), run)
+    state = run.state
+    if not (run.has_ended or census.waiting or census.training or census.leaving):
+        state = GONE
+    elif state == RUNNING and (census.lost or any(node.id in census.ranked for node in census.waiting)):
+        state = WAITING  # the record is behind, because the coordinator is lost, too
+    number = max(run.round + (WAITING in (state, run.state)), 1)
+    size, participants = (run.size_min, run.size_max), _participants(run, census, state)
+    return RendezvousRun(found.run, TORCHRUN, number, state, *size, participants, run.cause)
 
 
-def _participants(run: Run, census: Census) -> list[Participant]:
-    is_running = run.state == RUNNING
-    states = {node.id: "present" if is_running else "stopping" for node in census.working}
-    states |= {node.id: "finished" for node in census.finished}
-    ready = {node.id for node in census.ready}
+async def read_census(kv: ClientOperations, keys: RunKeys, run: Run) -> Census:
+    """Read the states of all nodes of a run."""
+    entries = [entry async for part in pages(kv, keys.nodes(run.generation)) for entry in part]
+    return Census(run, filter(None, (unpack_node(entry.value) for entry in entries)))
+
+
+def _participants(run: Run, census: Census, state: str) -> list[Participant]:
+    is_running = state == RUNNING
+    shown = {
+        State.TRAINING: "present" if is_running else "stopping",
+        State.LEAVING: "leaving",
+        State.FINISHED: "finished",
+    }
+    states = {node.id: text for node_state, text in shown.items() for node in census.by_state[node_state]}
+    waiting = {node.id for node in census.waiting}
     # The keys of the nodes are deleted when all have finished.
     otherwise = "finished" if run.state == ENDED else "missing"
     found = [
         Participant(rank, name, states.get(node_id, otherwise))
         for rank, (node_id, name) in enumerate(zip(run.ids, run.names, strict=True))
-        if node_id not in ready
+        if node_id not in waiting
     ]
-    found += [Participant(None, node.name, "stopping") for node in census.working if node.id not in census.ranked]
-    waits = "spare" if is_running and len(run.ids) >= run.size_max else "waiting"
-    found += [Participant(None, name, waits) for name in sorted(node.name for node in census.ready)]
+    for nodes, text in ((census.training, "stopping"), (census.leaving, "leaving")):
+        found += [Participant(None, node.name, text) for node in nodes if node.id not in census.ranked]
+    waits = "spare" if is_running and len(run.ids) >= run.size_max and not census.leaving else "waiting"
+    found += [Participant(None, name, waits) for name in sorted(node.name for node in census.waiting)]
     return found + unseen(run.size_min - len(found) if run.state == WAITING else 0)
 
 

@@ -93,3 +93,28 @@ async def test_a_failure_of_the_first_write_has_not_happened(call):
     with pytest.raises(DeadlineExceeded) as raised:
         await call(store(DeadlineExceeded("never sent", may_have_happened=False)))
     assert not raised.value.may_have_happened
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+async def test_a_second_start_finds_no_old_address_of_gloo(kv, caplog, order):
+    first = kv.rendezvous("again")
+    await first.set("dataset", "v3")
+    for rank in order:
+        await first.set(f"/0//cpu//0/{rank}", "old")
+    assert not caplog.messages
+    second, (early, late) = kv.rendezvous("again"), [f"/0//cpu//0/{rank}" for rank in order]
+    await second.set(early, "new")
+    assert not await second.check([late])
+    await second.set(late, "new")
+    assert await second.multi_get([early, late, "dataset"]) == [b"new", b"new", b"v3"]
+    (message,) = caplog.messages
+    assert "round 0 of run 'again' had the addresses" in message and "--round" in message
+
+
+async def test_a_second_start_is_told_of_the_old_id_of_nccl_and_of_an_open_barrier(kv, caplog):
+    for starts in (0, 2):
+        store = kv.rendezvous("again")
+        await store.set("0//cuda//0", "id")
+        await store.barrier("all here", 1)
+        assert len(caplog.messages) == starts
+    assert all("give each start a round of its own" in message for message in caplog.messages)

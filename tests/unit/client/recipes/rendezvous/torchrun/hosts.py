@@ -37,9 +37,13 @@ class Host:
         self.group = None
         """The round in which its workers train."""
         self.groups = []
+        self.is_in_step = False
+        """Whether its workers run, and have not begun to stop."""
         self.exit_code = None
         """Set it to end the workers."""
         self.stops_in_s = 0.0
+        self.saves_s = None
+        """How long its workers still run, once it has got SIGTERM."""
         self.result = None
         self.away_until = float("-inf")
         self._job = job
@@ -47,9 +51,16 @@ class Host:
         self._is_restartable = restarts > 0
         self.task = asyncio.ensure_future(self._run())
 
+    def __str__(self):
+        return f"{self.agent.settings.address}: {self.result!r}, groups {self.groups}, lines {self.lines[-3:]}"
+
     @property
     def size(self):
         return len(self.group.ids) if self.group else 0
+
+    @property
+    def trains(self):
+        return self.is_in_step and self.exit_code is None and not self.agent.is_round_over
 
     def cut_off(self, seconds=float("inf")):
         cluster = self._job.world.cluster
@@ -58,13 +69,25 @@ class Host:
         if seconds < float("inf"):
             asyncio.get_running_loop().call_later(seconds, cluster.reconnect, self.kv)
 
+    def preempt(self, saves_s):
+        """Send it SIGTERM."""
+        self.saves_s = saves_s
+        self.task.cancel()
+
     def kill(self):
+        self.saves_s = None
         self.cut_off()
         self.task.cancel()
 
     async def _run(self):
         try:
             self.result = await self._work()
+        except asyncio.CancelledError:
+            if self.saves_s is None:
+                raise
+            await self.agent.begin_to_leave()
+            await asyncio.sleep(self.saves_s if self.group else 0)
+            self.result = "preempted"
         except NotNeeded:
             self.result = "not needed"
         except (RunEnded, NoRound, Refused, RaftKVError) as error:
@@ -76,20 +99,23 @@ class Host:
     async def _work(self):
         has_failed = False
         while True:
-            began = await self.agent.join(has_failed=has_failed, is_restartable=self._is_restartable)
+            began = await self.agent.join(
+                has_failed=has_failed, is_restartable=self._is_restartable, stop_s=self._job.stop_s
+            )
             has_failed = False
             try:
                 await assign_ranks(self.agent)
             except RaftKVError:
                 await asyncio.sleep(LOOK_S)
                 continue
-            self.group = began
+            self.group, self.is_in_step = began, True
             self.groups.append((began.round, len(began.ids)))
             while self.exit_code is None and not self.agent.is_round_over:
                 self._job.check_one_group()
                 await asyncio.sleep(LOOK_S)
                 self.agent.check()
             code, self.exit_code = self.exit_code, 0 if self._job.is_done else None
+            self.is_in_step = False
             await asyncio.sleep(self.stops_in_s)
             self.group, has_failed = None, bool(code)
             if code == 0 and await self.agent.finish(300):
@@ -104,6 +130,8 @@ class Job:
     def __init__(self, world, size, **settings):
         self.world = world
         self.hosts = []
+        self.stop_s = 0.0
+        """The `--shutdown-timeout` of its hosts."""
         self.is_done = False
         """Workers that start again have nothing left to do."""
         self.kv = world.connect()
@@ -131,7 +159,7 @@ class Job:
             for host in self.hosts:
                 if host.task.done() and not host.task.cancelled():
                     host.task.result()
-            assert self.world.now < ends_at, [(host.result, host.groups, host.lines) for host in self.hosts]
+            assert self.world.now < ends_at, "\n".join(map(str, self.hosts))
             await asyncio.sleep(LOOK_S)
 
     async def group_of(self, *hosts, seconds=60):

@@ -46,7 +46,7 @@ def states(run):
 
 
 @scenario
-async def test_a_run_that_succeeds_leaves_nothing_behind(world):
+async def test_a_run_that_succeeds_leaves_only_the_number_of_its_round(world):
     job, a, b = await running(world, (2, 2), "ba")
     assert (a.agent.rank, b.agent.rank) == (1, 0), "ranks follow the addresses"
     a.exit_code = 0
@@ -56,7 +56,7 @@ async def test_a_run_that_succeeds_leaves_nothing_behind(world):
     await job.succeeds(a, b)
     assert ((run := await job.shown()).state, run.cause, run.missing) == ("ended", "all nodes have finished", [])
     await asyncio.sleep(32)
-    assert await job.left_behind() == ([], [])
+    assert await job.left_behind() == ([b"rdzv/job.nodes/round"], [])
 
 
 @scenario
@@ -160,7 +160,7 @@ async def test_a_node_that_was_cut_off_does_not_bring_a_run_back(world, end):
     )
     assert said.startswith("error") and wanted in said
     if c:
-        assert c.groups == [(1, 1)] and "This is a new run with its id" in c.lines[0]
+        assert c.groups == [(2, 1)] and "This is a new run with its id" in c.lines[0]
 
 
 @scenario
@@ -204,7 +204,7 @@ async def test_a_command_that_starts_while_a_full_run_ends_is_the_next_run(world
     b = job.start("b")
     await asyncio.sleep(3)
     await job.succeeds(a)
-    assert await job.group_of(b) == 1
+    assert await job.group_of(b) == 2
 
 
 @pytest.mark.parametrize("seconds", OUTAGES_S)
@@ -242,7 +242,7 @@ async def test_a_job_that_cannot_do_without_a_failed_node_ends_on_all(world, siz
         0
     ] == "error: run 'job' has failed: workers failed on b (pid 1), and are not restarted"
     assert (await job.shown()).state == "failed"
-    assert await job.group_of(job.start("a"), job.start("b")) == 1
+    assert await job.group_of(job.start("a"), job.start("b")) == 2
 
 
 @pytest.mark.parametrize(("dead", "number"), [("coordinator", 1), ("rank 0", 2), ("last rank", 2)])
@@ -313,7 +313,7 @@ async def test_a_spare_does_not_take_a_run_for_its_own_whose_end_nobody_has_reco
     (a_id, b_id), key, value = a.agent.round.ids, finished.key.decode(), finished.value.decode()
     await job.kv.put(key.replace(b_id, a_id), value.replace(b_id, a_id), lease=finished.lease)
     await asyncio.sleep(100)
-    assert await job.group_of(job.start("c")) == 1
+    assert await job.group_of(job.start("c")) == 2
 
 
 @scenario
@@ -366,7 +366,7 @@ async def test_an_id_is_used_again_with_another_size_after_all_agents_were_kille
     assert not [key for key in (await job.left_behind())[0] if key.endswith(b"/old")]
     c.kill()
     await asyncio.sleep(610)
-    assert await job.left_behind() == ([], [])
+    assert await job.left_behind() == ([b"rdzv/job.nodes/round"], [])
 
 
 @scenario

@@ -1,0 +1,23 @@
+"""What raftkv changes in torchrun before a handler exists. torch calls this while it is still importing itself."""
+
+import logging
+import os
+
+
+def prepare() -> None:
+    """Keep the password out of torch's log, and give the ranks of a job their time to save."""
+    logging.getLogger("torch.distributed.launcher.api").addFilter(_hide_password)
+    if "RAFTKV_JOB_ID" in os.environ:  # `job work` promises a checkpoint its time with any backend
+        from raftkv.torch import rank_signals
+
+        rank_signals.install()
+
+
+def _hide_password(record: logging.LogRecord) -> bool:
+    """With LOGLEVEL=INFO, torch logs all of --rdzv-conf before it makes the handler."""
+    values = record.args
+    if isinstance(values, dict) and values.get("rdzv_backend") == "raftkv":
+        options = values.get("rdzv_configs")
+        if isinstance(options, dict) and "password" in options:
+            record.args = values | {"rdzv_configs": options | {"password": "***"}}
+    return True

@@ -1,0 +1,84 @@
+"""Has torchrun send a stop signal to a rank alone if the rank handles it, and to its children only afterwards.
+
+torch signals the rank's whole process group. That ends the workers of a DataLoader, whose death raises an error in the
+middle of the checkpoint that the rank saves. And torch waits only for the rank itself, although a shell ends at once
+while the script that it has started is still saving. So the whole group is awaited, for as long as torch waits.
+"""
+
+import os
+import signal
+import time
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final
+
+from torch.distributed.elastic.multiprocessing.api import SubprocessContext
+
+PRIVATE_NAMES: Final = {SubprocessContext: "_close .subprocess_handlers"}
+POLL_S: Final = 0.1
+_MARK: Final = "_is_wrapped_by_raftkv"
+
+
+def install() -> None:
+    """Wrap the method by which torch stops ranks, once."""
+    close = SubprocessContext._close
+    if hasattr(close, _MARK):
+        return
+
+    @wraps(close)
+    def close_ranks_first(context: Any, death_sig: signal.Signals, timeout: int = 30) -> None:
+        running = [rank for rank in context.subprocess_handlers.values() if rank.proc.poll() is None]
+        saving = [rank for rank in running if _is_python_with_handler(rank.proc.pid, death_sig)]
+        for rank in saving:
+            _signal_alone(rank)
+        ends_at = time.monotonic() + timeout
+        close(context, death_sig=death_sig, timeout=timeout)
+        for rank in saving:
+            with suppress(OSError):  # its children have ended, too
+                os.killpg(rank.proc.pid, death_sig)
+        groups = {rank.proc.pid for rank in running}
+        while (groups := _running_groups(groups)) and time.monotonic() < ends_at:
+            time.sleep(POLL_S)
+        for group in groups:
+            with suppress(OSError):
+                os.killpg(group, signal.SIGKILL)
+
+    setattr(close_ranks_first, _MARK, True)
+    SubprocessContext._close = close_ranks_first
+
+
+def _signal_alone(rank: Any) -> None:
+    """Replace the method by which torch signals a rank. SIGKILL still goes to its whole group."""
+
+    def close(death_sig: signal.Signals) -> None:
+        if death_sig == signal.SIGKILL:
+            type(rank).close(rank, death_sig)
+        else:
+            rank.proc.send_signal(death_sig)
+
+    rank.close = close
+
+
+def _is_python_with_handler(pid: int, number: int) -> bool:
+    """Whether the process is Python and handles the signal. Other programs, such as shells, may not pass it on."""
+    with suppress(OSError):  # it has ended, or there is no /proc
+        is_caught = int(_stat(pid)[31]) >> (number - 1) & 1
+        return bool(is_caught) and "python" in os.path.basename(os.readlink(f"/proc/{pid}/exe"))
+    return False
+
+
+def _running_groups(groups: set[int]) -> set[int]:
+    """Those of the process groups that still have a process other than a zombie. Without /proc, none."""
+    found = set()
+    for name in os.listdir("/proc") if groups and os.path.isdir("/proc/self") else ():
+        with suppress(OSError, ValueError):  # it has ended, or is no process
+            state, _, group = _stat(int(name))[:3]
+            if state not in b"ZX":
+                found.add(int(group))
+    return found & groups
+
+
+def _stat(pid: int) -> list[bytes]:
+    """The fields of /proc/PID/stat from the state on: 2 is the process group, and 31 the signals that are caught."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()

@@ -1,0 +1,136 @@
+"""How ranks end: with their checkpoint after SIGTERM, and at once with an agent that is killed."""
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.rendezvous.runs import show_run
+from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .conftest import SCRIPTS, output_of
+from .test_torchrun import agent, fails, shell, states, wait_for  # noqa: F401
+
+# ruff: noqa: F811 (fixtures)
+
+
+def is_running(pid):
+    try:
+        return ") Z" not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+def test_ranks_and_their_children_end_with_an_agent_that_is_killed(shell):
+    node = shell("killed", "sleep 600 & sleep 1; echo pids $$$$ $!; wait", 1)
+    wait_for(node, "\npids ")
+    pids = re.search(r"^pids (\d+) (\d+)", output_of(node), re.MULTILINE).groups()
+    os.kill(node.pid, 9)
+    wait_until(lambda: not any(map(is_running, pids)), "the ranks to end")
+
+
+def test_a_node_is_leaving_until_the_script_below_a_shell_has_saved(shell, shared_cluster, tmp_path):
+    script = (
+        "trap 'until test -e saved; do sleep 0.1; done; echo has saved; exit' TERM; echo training; sleep 600 & wait"
+    )
+    node = shell("saves", f'sh -c "{script}"; true', 1)
+    wait_for(node, "\ntraining")
+    node.terminate()
+    wait_until(lambda: states(shared_cluster, "saves") == ["leaving"], "the state", seen=lambda: output_of(node))
+    (tmp_path / "saved").touch()
+    assert "\nhas saved" in fails(node)
+
+
+def test_sigterm_before_the_first_round_leaves_at_once(agent, end, shared_cluster):
+    node = agent("early", end, nodes="2", conf="keep_alive_interval=60")
+    wait_until(lambda: "waiting" in states(shared_cluster, "early"), "the node", deadline_s=60)
+    node.terminate()
+    fails(node)
+    assert "waiting" not in states(shared_cluster, "early")
+
+
+def test_a_wrong_port_gives_one_line_and_no_password(start, ports):
+    place = f"--rdzv-endpoint=127.0.0.1:{ports.take()}", "--rdzv-conf=client_timeout=1,user=ann,password=hunter2"
+    node = start(
+        sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=raftkv", *place, "x.py", LOGLEVEL="INFO"
+    )
+    said = fails(node)
+    assert "'password': '***'" in said and "hunter2" not in said and "Traceback" not in said
+    assert "no member could be reached" in said.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("launcher", "save_s"),
+    [
+        pytest.param("", 1, marks=pytest.mark.long),
+        ("-m torch.distributed.run", 1),
+        pytest.param("-m torch.distributed.run", 36, marks=pytest.mark.long),
+    ],
+)
+def test_under_job_work_a_script_with_a_loader_saves(start, shared_cluster, tmp_path, launcher, save_s):
+    name = f"saving-{len(launcher)}-{save_s}"
+    with raftkv.Client(shared_cluster.endpoints) as kv:
+        kv.pool(name).create({"cpu": 8}, notice=70)
+        folders = "--logs", str(tmp_path / "logs"), "--state-dir", str(tmp_path / "state")
+        options = "--queue", name, "--name", name, "--pool", name, "--grace", "60", "--address", "127.0.0.1", *folders
+        worker = start(*RAFTKV, "job", "work", *options, RAFTKV_ENDPOINTS=shared_cluster.endpoints)
+        job = kv.jobs(name).submit(f"{sys.executable} {launcher} {SCRIPTS / 'saving.py'} {save_s}; true")
+
+        def said():
+            return "".join(path.read_text() for path in tmp_path.glob("logs/*/*.log"))
+
+        wait_until(lambda: "training with 70" in said(), "the job", deadline_s=120, seen=said)
+        kv.jobs(name).cancel(job.id)
+        wait_until(lambda: "was stopped" in output_of(worker), "its end", deadline_s=90)
+    assert "saved after signals: 1" in said() and "DataLoader worker" not in said()
+
+
+def test_a_rank_of_the_init_method_waits_for_the_cluster_and_is_shown_while_it_runs(cluster):
+    from concurrent.futures import ThreadPoolExecutor, wait
+
+    from raftkv.torch import rendezvous
+
+    def join(rank):
+        store, _, _ = next(rendezvous(f"raftkv://{cluster.endpoints}/shown?rank={rank}&world_size=2&client_timeout=1"))
+        store.set("here", "")
+        return store
+
+    def shown():
+        (found,) = run(show_run(blocking(kv), "shown"))
+        return [found.state, *(one.state for one in found.participants)]
+
+    for node in cluster.nodes:
+        node.kill()
+    with ThreadPoolExecutor(2) as pool, raftkv.Client(cluster.endpoints, timeout=30) as kv:
+        joining = [pool.submit(join, rank) for rank in (0, 1)]
+        assert not wait(joining, timeout=2.5).done
+        cluster.start()
+        stores = [each.result(60) for each in joining]
+        wait_until(lambda: shown() == ["running", "present", "present"], "both ranks", seen=shown)
+        stores[1].close()
+        assert shown() == ["running", "present", "missing"]
+        stores[0].close()
+        assert shown() == ["gone", "missing", "missing"]
+
+
+def test_the_store_refuses_what_torch_refuses():
+    from raftkv.torch import RaftKVStore
+
+    store = RaftKVStore("127.0.0.1:1", "refuses")
+    for call in (
+        lambda: store.check("ready"),
+        lambda: store.wait("ready"),
+        lambda: store.wait(["ready"], 5),
+        lambda: store.multi_get("ready"),
+        lambda: store.multi_set("ab", "12"),
+        lambda: store.add("count", 1.0),
+        lambda: store.add("count", "1"),
+    ):
+        with pytest.raises(TypeError):
+            call()
+    store.close()
