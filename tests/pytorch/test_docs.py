@@ -128,7 +128,7 @@ def test_preemptions_lose_no_saved_step(start, folder, environment, shared_clust
         running.append(pods[-1])
     wait_for_group(preemptions + 1)
     assert steps("from")[::2] == steps("from")[1::2] == [0, *steps("saving")]
-    assert len(list(folder.glob("round-*.pt"))) == preemptions
+    assert len(list(folder.glob("step-*.pt"))) == preemptions
 
 
 def test_the_lock_in_python(start, folder, environment):

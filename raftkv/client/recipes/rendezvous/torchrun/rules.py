@@ -11,7 +11,7 @@ from raftkv.client.recipes.rendezvous.torchrun.node import Node, State
 from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, FAILED, RUNNING, WAITING, Run, listed
 
 LEAVING_NOTE: Final = "leaving, and perhaps still saving: "
-STOPPING_NOTE: Final = "still stopping their workers: "
+STOPPING_NOTE: Final = "not known to have stopped their workers: "
 """While the coordinator's note has one of these, the wait of the other nodes is extended."""
 
 

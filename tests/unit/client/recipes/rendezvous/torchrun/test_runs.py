@@ -268,7 +268,7 @@ async def test_a_round_waits_for_workers_that_are_slow_to_stop(world, later_s):
     c = job.start("c")
     await asyncio.sleep(20)
     assert states(await job.shown()) == [("a", "stopping"), ("b", "waiting"), ("c", "waiting")]
-    assert "still stopping their workers: a (pid 1)" in c.lines[0]
+    assert "not known to have stopped their workers: a (pid 1)" in c.lines[0]
     assert await job.group_of(a, b, c) == 2
 
 
