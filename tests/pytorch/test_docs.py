@@ -13,6 +13,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 from .conftest import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
+PHASE_S_MAX = 1200  # twenty preemptions save for 500 s, and start torch 22 times
 PAGES = (DOCS / "quick-start.md", DOCS / "torch.md")
 ENDPOINTS = ("127.0.0.1:2379", "a:2379,b:2379,c:2379", "raftkv:2379")
 PROXY_PORT = "29500"
