@@ -57,7 +57,7 @@ $(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
 blocking-client: $(DEV) ## the blocking client, from the asyncio client
 	$(BIN)/python tools/generate_blocking.py
 
-synopses: $(DEV) ## the usage lines of docs/cli.md, from the specifications of the verbs
+synopses: $(DEV) ## the usage lines of docs/reference/cli.md, from the specifications of the verbs
 	$(BIN)/python tools/generate_synopses.py
 
 etcd-stubs: $(DEV) ## etcd's messages, from the .proto files

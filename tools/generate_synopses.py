@@ -1,4 +1,6 @@
-"""Writes the synopsis of each verb below its heading in docs/cli.md, from the specifications of the command line."""
+"""Writes the synopsis of each verb below its heading in docs/reference/cli.md, from the specifications of the command
+line.
+"""
 
 import re
 from pathlib import Path
@@ -7,7 +9,7 @@ from textwrap import indent
 from raftkv_cli.help import synopsis
 from raftkv_cli.verbs import load_verb
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "cli.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs/reference/cli.md"
 COLUMNS = 100
 
 

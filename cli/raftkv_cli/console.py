@@ -1,4 +1,4 @@
-"""Reads from the members' console API (docs/console-routes.md) what the client protocol does not offer.
+"""Reads from the members' console API (docs/reference/console-routes.md) what the client protocol does not offer.
 
 That is lists of names, and the times since which locks and Celery's messages have been held.
 """

@@ -1,6 +1,7 @@
 """Exit codes, the exceptions that end a verb, and the mapping from the client's errors to exit codes.
 
-Scripts rely on the numbers; docs/cli.md lists them. A write that may have happened always gives 5, whatever the error.
+Scripts rely on the numbers; docs/reference/cli.md lists them. A write that may have happened always gives 5, whatever
+the error.
 """
 
 from raftkv.errors import RaftKVError

@@ -1,4 +1,4 @@
-"""Generates the pages of `--help` and the synopses of docs/cli.md from the specifications of the verbs."""
+"""Generates the pages of `--help` and the synopses of docs/reference/cli.md from the specifications of the verbs."""
 
 from itertools import groupby
 from shutil import get_terminal_size

@@ -195,7 +195,7 @@ def shortened(text: str) -> str:
 
 
 def named_bytes(name: str, data: bytes) -> dict[str, str]:
-    """Returns `{name: text}` for UTF-8, otherwise `{name_b64: base64}`, as docs/cli.md describes."""
+    """Returns `{name: text}` for UTF-8, otherwise `{name_b64: base64}`, as docs/reference/cli.md describes."""
     try:
         return {name: data.decode("utf-8")}
     except UnicodeDecodeError:

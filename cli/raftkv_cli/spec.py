@@ -1,7 +1,7 @@
 """The specification of a verb: its arguments, options, help texts and function.
 
-The parser, the help, the completion and the synopses of docs/cli.md all come from these specifications. The types are
-named tuples because importing `dataclasses` would make `raftkv get` too slow.
+The parser, the help, the completion and the synopses of docs/reference/cli.md all come from these specifications. The
+types are named tuples because importing `dataclasses` would make `raftkv get` too slow.
 
 This module also re-exports the converters and the verbs' exceptions. They are defined in modules of their own so that
 call.py can import them.

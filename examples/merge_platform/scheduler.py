@@ -1,4 +1,5 @@
-"""Merges each model once in each period, on machines that run `raftkv job work`. docs/merge-platform.md explains it.
+"""Merges each model once in each period, on machines that run `raftkv job work`. examples/merge_platform/README.md
+explains it.
 
     python scheduler.py platform.toml
 

@@ -112,8 +112,8 @@ def find_target(
     """Combine the arguments of a client with the environment. Raises ConfigError.
 
     If the program has given endpoints, the arguments are used unchanged. Otherwise the environment variables of the
-    command line (docs/cli.md) fill in the arguments that are missing. The password for a given `user` can then come
-    from RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset.
+    command line (docs/reference/cli.md) fill in the arguments that are missing. The password for a given `user` can
+    then come from RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset.
     """
     if not isinstance(endpoints, DefaultEndpoints):
         return Target(endpoints, cluster_name, user, password, tls)

@@ -168,7 +168,7 @@ class Limits:
 
 DEFAULT_LIMITS = Limits()
 
-# What operators may want to change, as docs/configuration.md says it. The others can be set, too.
+# What operators may want to change, as docs/reference/configuration.md says it. The others can be set, too.
 DOCUMENTED: Final[Mapping[str, str]] = {
     "key_bytes_max": "largest key",
     "value_bytes_max": "largest value",

@@ -13,7 +13,7 @@ Control commands (everything else is in wire/commands.py):
 |---|---|---|
 | HELLO | op, options: protocol, cluster_name or None, session (16 bytes) or None, client (a name for logs) | a mapping: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, leader, members, limits |
 | ACK | op, ack_below, register | none |
-| STATUS | op, optionally WITH_USAGE | a mapping, see `status -o json` in docs/cli.md; from 0.3.2 on with `usage`, if asked for |
+| STATUS | op, optionally WITH_USAGE | a mapping, see `status -o json` in docs/reference/cli.md; from 0.3.2 on with `usage`, if asked for |
 | MEMBERS | op | [{id, name, address, peer_address, voter, learner, version}, ...] |
 | MOVE_LEADER | op, target name or "" for the best | {leader: {...}} |
 | CHANGE_MEMBERS | op, mapping: any of add [[name, peer_address, learner or None, incarnation or None], ...], promote, demote, remove [name, ...], move [[name, peer_address], ...], force | {members, ids: {name: id}, cluster_id}; only the leader does it |

@@ -192,7 +192,7 @@ def test_parts_of_a_transaction_are_dropped(etcd: Etcd, monkeypatch: pytest.Monk
     assert [operation.request_put.lease for operation in operations_of(request)] == [1]
 
 
-# Intended differences that a request can show. Those that matter to users are in docs/etcd-compat.md.
+# Intended differences that a request can show. Those that matter to users are in docs/reference/etcd-compat.md.
 
 
 def test_what_raftkv_refuses_and_etcd_does_not(etcd: Etcd) -> None:

@@ -1,5 +1,5 @@
 """The command line against real members: large values, outages and the exit codes that scripts
-rely on (docs/cli.md).
+rely on (docs/reference/cli.md).
 """
 
 import json

@@ -78,8 +78,8 @@ def ours(shared_cluster):
 
 
 def left_out(project: Path) -> list[str]:
-    """The names, or beginnings of names with a star, in the table of docs/etcd-compat.md."""
-    text = (project / "docs" / "etcd-compat.md").read_text()
+    """The names, or beginnings of names with a star, in the table of docs/reference/etcd-compat.md."""
+    text = (project / "docs/reference/etcd-compat.md").read_text()
     section = text[text.index("## Metrics that are left out") :]
     names: list[str] = []
     for row in re.findall(r"^\| (`[^|]*`) \|", section, flags=re.MULTILINE):
@@ -94,7 +94,7 @@ def is_listed(name: str, listed: list[str]) -> bool:
 def test_what_etcd_has_is_there_or_listed(real, ours, project):
     listed, here, there = left_out(project), families(ours), families(real)
     missing = [name for name in there if name not in here and not is_listed(name, listed)]
-    assert not missing, f"not shown, and not listed in docs/etcd-compat.md: {missing}"
+    assert not missing, f"not shown, and not listed in docs/reference/etcd-compat.md: {missing}"
     both = [name for name in here if is_listed(name, listed)]
     assert not both, f"listed as left out, and shown: {both}"
     of_nobody = [one for one in listed if not any(is_listed(name, [one]) for name in (*there, *NOT_IN_3_5_1))]

@@ -1,4 +1,4 @@
-"""Our addition to 3.4: a reset connection from the leader counts as its silence (docs/consensus.md)."""
+"""Our addition to 3.4: a reset connection from the leader counts as its silence (docs/contributing/consensus.md)."""
 
 import pytest
 

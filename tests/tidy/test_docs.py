@@ -21,13 +21,13 @@ OUTCOME_IN_THE_ERROR = {"no_quorum", "deadline_exceeded", "client_closed"}
 
 
 def verb_sections(project: Path) -> dict[str, str]:
-    """docs/cli.md by `### verb` heading."""
-    parts = re.split(r"^### `(\S+)`$", (project / "docs" / "cli.md").read_text(), flags=re.MULTILINE)
+    """docs/reference/cli.md by `### verb` heading."""
+    parts = re.split(r"^### `(\S+)`$", (project / "docs/reference/cli.md").read_text(), flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
 def test_the_synopses_are_those_of_the_specifications(project: Path) -> None:
-    text = (project / "docs" / "cli.md").read_text()
+    text = (project / "docs/reference/cli.md").read_text()
     assert text == runpy.run_path(str(project / "tools" / "generate_synopses.py"))["with_synopses"](text), (
         "run tools/generate_synopses.py"
     )
@@ -42,13 +42,13 @@ def test_every_verb_is_documented_and_no_other(project: Path) -> None:
 
 
 def test_global_options_are_documented(project: Path) -> None:
-    text = (project / "docs" / "cli.md").read_text()
+    text = (project / "docs/reference/cli.md").read_text()
     assert [option.name for option in GLOBAL_OPTIONS if f"`{option.name}" not in text] == []
 
 
 def error_rows(project: Path) -> dict[str, tuple[str, str]]:
-    """(heading, meaning) of each code in the tables of docs/errors.md that are ordered by outcome."""
-    page = (project / "docs" / "errors.md").read_text().partition("\n## ")[2]
+    """(heading, meaning) of each code in the tables of docs/reference/errors.md that are ordered by outcome."""
+    page = (project / "docs/reference/errors.md").read_text().partition("\n## ")[2]
     found = [
         (code, (section.partition("\n")[0], meaning))
         for section in page.split("\n## ")
@@ -92,7 +92,7 @@ def test_each_page_has_one_top_heading_and_is_in_the_contents(project: Path) -> 
 
 
 def test_the_reference_has_every_public_class_and_function(project: Path) -> None:
-    pages = "".join(page.read_text() for page in (project / "docs" / "api").glob("*.md"))
+    pages = "".join(page.read_text() for page in (project / "docs/reference/api").glob("*.md"))
     listed = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", pages, re.MULTILINE)}
     assert {name.removeprefix("Async") for name in public_objects()} - listed == {"connect"}  # as Client
 

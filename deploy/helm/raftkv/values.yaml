@@ -27,7 +27,7 @@ tolerations: []
 # The id of their user and group. `auto` leaves it to the cluster, as OpenShift requires.
 userId: 10001
 
-# Further settings by their names in docs/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
+# Further settings by their names in docs/reference/configuration.md, such as `cluster_name: prod` or `limits: {quota_bytes: 2GiB}`.
 # Choose cluster_name ("raftkv") at the start: only a restore changes it.
 settings: {}
 

@@ -427,7 +427,7 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
                 'If raftkv\'s own data has filled all disks, see "Full disks" in docs/troubleshooting.md'
             )
         else:
-            repair = repairs.get(code, "see the log of that member, and docs/errors.md")
+            repair = repairs.get(code, "see the log of that member, and docs/reference/errors.md")
         found.append(Finding(PROBLEM, "cluster" if code == "older_data" else row["name"], error, repair))
     return found
 

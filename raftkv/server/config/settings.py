@@ -1,9 +1,9 @@
 """Every setting of `raftkv serve` in one table: name, parser, default, help text.
 
-Flags, environment variables, the file, `--help` and docs/configuration.md (a test compares it) follow from this table.
-A reader gets a typed value from the file, or text from a flag or variable. It raises ValueError with the requirement
-only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing heavy is imported
-here, because the command line loads this module for its help.
+Flags, environment variables, the file, `--help` and docs/reference/configuration.md (a test compares it) follow from
+this table. A reader gets a typed value from the file, or text from a flag or variable. It raises ValueError with the
+requirement only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing heavy is
+imported here, because the command line loads this module for its help.
 """
 
 import re

@@ -1,8 +1,8 @@
 """etcd's names of metrics, and the metrics that exist only under them, so that dashboards and alert rules for etcd keep
 working.
 
-Names, types and labels are those of etcd 3.5. docs/etcd-compat.md lists the metrics that raftkv cannot provide, and
-their replacements; a test compares the list with a real etcd.
+Names, types and labels are those of etcd 3.5. docs/reference/etcd-compat.md lists the metrics that raftkv cannot
+provide, and their replacements; a test compares the list with a real etcd.
 """
 
 import os

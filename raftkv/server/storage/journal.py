@@ -4,9 +4,9 @@ It syncs in the event loop while the disk is fast, otherwise in a thread.
 
 A thread costs two wake-ups per save, a sixth of a cluster's work for a write. But a slow sync in the loop delays
 heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as slow ones are
-frequent (docs/decisions/0003). Each sync that blocks the loop for a heartbeat doubles the length of the next series.
-While the loop syncs, the thread logs if it is blocked. Waiting for a processor does not count: on a busy machine a
-thread would wait for two more of them.
+frequent (docs/contributing/decisions/0003). Each sync that blocks the loop for a heartbeat doubles the length of the
+next series. While the loop syncs, the thread logs if it is blocked. Waiting for a processor does not count: on a busy
+machine a thread would wait for two more of them.
 
 Saves that arrive during a sync are synced together (group commit). A failed fsync stops the process, because the page
 cache can no longer be trusted. If the disk is full, the saves are kept, and the thread retries.

@@ -64,7 +64,7 @@ def test_a_missing_backup_is_noticed(days, texts):
         ([row(1, "leader", errors=["no_space: disk full"])], MEMBERS, "disk full", "free space"),
         ([row(1, "leader", errors=["no_snapshot: disk full"])], MEMBERS, "no_snapshot", "free space"),
         ([row(1, "leader", errors=["disk_stalled: 3 s"])], MEMBERS, "disk_stalled", "check the disk"),
-        ([row(1, "leader", errors=["new_code: x"])], MEMBERS, "new_code", "docs/errors.md"),
+        ([row(1, "leader", errors=["new_code: x"])], MEMBERS, "new_code", "docs/reference/errors.md"),
         ([row(1, "leader"), row(2, errors=["no_quorum"])], MEMBERS, "no connection to the leader", "reach it at p"),
         ([row(1, "leader", commit_index=5000), row(2)], MEMBERS, "4900 entries behind", "catches up"),
         (

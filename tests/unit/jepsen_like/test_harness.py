@@ -225,7 +225,7 @@ def test_every_fault_workload_and_option_is_described(project, capsys):
     for name in [*(kind.name for kind in faults.KINDS), *workloads.WORKLOADS, *workloads.ALIASES]:
         assert any(re.search(rf"(^\w+ +|, ){name}(, | +).*\w", line) for line in listed), name
     assert [action.option_strings for action in parser()._actions if not action.help] == []
-    text = (project / "docs" / "fault-testing.md").read_text()
+    text = (project / "docs/contributing/fault-testing.md").read_text()
     assert [group for group in faults.GROUPS if f"`{group}`" not in text] == []
 
 

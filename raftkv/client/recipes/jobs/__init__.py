@@ -1,4 +1,5 @@
-"""The job queue. Start with jobs.py, the interface. docs/architecture.md follows one job through these folders.
+"""The job queue. Start with jobs.py, the interface. docs/contributing/architecture.md follows one job through these
+folders.
 
     fleet/          the machines of `raftkv job work`, which use the interface
     jobs.py         the interface

@@ -69,5 +69,5 @@ def test_the_reference_lists_all_older_names():
     source = "".join(path.read_text() for path in (PROJECT / "raftkv/client").rglob("*.py"))
     current = set(re.findall(r"[Tt]he older name of `(\w+)`", source))
     assert current == set(
-        re.findall(r"^\| `\w+` \| `(\w+)`", (PROJECT / "docs/api/index.md").read_text(), re.MULTILINE)
+        re.findall(r"^\| `\w+` \| `(\w+)`", (PROJECT / "docs/reference/api/index.md").read_text(), re.MULTILINE)
     )

@@ -385,7 +385,7 @@ PAGE_ROW = re.compile(r"^\| `([a-z0-9_]+)` \|(.*)\|$", re.MULTILINE)
 
 
 def page_rows() -> dict[str, list[str]]:
-    page = (Path(__file__).parents[4] / "docs" / "configuration.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/configuration.md").read_text()
     settings, limits = page.split("\n## Limits\n")
     rows = {name: [cell.strip() for cell in rest.split("|")] for name, rest in PAGE_ROW.findall(settings)}
     rows |= {f"limits.{name}": [cell.strip() for cell in rest.split("|")] for name, rest in PAGE_ROW.findall(limits)}
@@ -402,7 +402,7 @@ def test_the_page_has_every_setting_as_it_is_and_the_limits_for_operators() -> N
 
 
 def test_the_example_of_the_page_is_accepted(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[4] / "docs" / "configuration.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/configuration.md").read_text()
     example = page.split("```toml\n")[1].split("```")[0]
     (tmp_path / "raftkv.toml").write_text(example)
     config = load_config({}, {}, directory=tmp_path)

@@ -1,8 +1,8 @@
 """etcd's JSON gateway: the methods of the etcd API as POSTs of JSON, on the HTTP side of the client port.
 
-Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/etcd-compat.md). All connections share one
-CommandBatcher, so the commands of one turn of the event loop share a log entry. Other unary methods open their
-Procedure. Streams are in streams.py.
+Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/reference/etcd-compat.md). All connections
+share one CommandBatcher, so the commands of one turn of the event loop share a log entry. Other unary methods open
+their Procedure. Streams are in streams.py.
 """
 
 import asyncio
