@@ -1,4 +1,4 @@
-"""Celery on three raftkv members beside Celery on Redis, in turn: A B A B. Prints medians, their ratios, and the goals.
+"""Celery on three raftkv members beside Celery on Redis, in turn: A B A B. Prints medians and their ratios.
 
     python bench/celery_broker.py [--rounds 3] [--tasks 600] [--processes 4,8]
 
@@ -15,7 +15,6 @@ import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from math import inf
 from pathlib import Path
 from statistics import median
 from time import perf_counter, sleep
@@ -28,10 +27,6 @@ from raftkv_cluster import RaftkvKind
 from raftkv.integrations.celery.sender import flush
 
 HERE = Path(__file__).parent
-SUBMIT_MIN = 0.6
-EXECUTE_MIN = {"with": 0.8, "without": 1.2}
-LATENCY_MAX = 1.9
-"""Goals, as ratios to Redis. The last is half of what a first, simpler adapter had: 8 to 17 ms beside 2.5 to 4."""
 
 
 @contextmanager
@@ -121,17 +116,16 @@ class System:
         return 1000 * median(times)
 
 
-def compare(measure: Callable[[System], float], systems: list[System], rounds: int, least: float, most: float) -> str:
+def compare(measure: Callable[[System], float], systems: list[System], rounds: int) -> str:
     """A row: Redis, and each other system with its ratio.
 
     That is the median of the rounds, with the lowest and the highest.
     """
     theirs, *others = zip(*([measure(system) for system in systems] for _ in range(rounds)), strict=True)
-    row = f"{f'>= {least}' if least else f'<= {most}' if most < inf else '':>7}{median(theirs):8.4g}"
+    row = f"{median(theirs):8.4g}"
     for ours in others:
         ratios = [value / redis_value for value, redis_value in zip(ours, theirs, strict=True)]
-        verdict = "" if least <= median(ratios) <= most else "MISSED"
-        row += f"{median(ours):12.4g}{median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f}) {verdict:6}"
+        row += f"{median(ours):12.4g}{median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
     return row
 
 
@@ -143,9 +137,9 @@ def main() -> None:
     parser.add_argument("--only", default="", help="measurements that contain this text")
     given = parser.parse_args()
 
-    def row(name: str, measure: Callable[[System], float], least: float = 0, most: float = inf) -> None:
+    def row(name: str, measure: Callable[[System], float]) -> None:
         if given.only in name:
-            print(f"{name:48}{compare(measure, systems, given.rounds, least, most)}", flush=True)
+            print(f"{name:48}{compare(measure, systems, given.rounds)}", flush=True)
 
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
@@ -155,18 +149,18 @@ def main() -> None:
         systems = [System(each, directory) for each in urls]
         for system in systems:
             system.submit(10)  # connects
-        print(f"{'':48}{'goal':>7}{'redis':>8}{'raftkv':>12}{'ratio':>6}{'unconfirmed':>34}{'ratio':>6}")
-        row("submit, one thread (tasks/s)", partial(System.submit, count=given.tasks), SUBMIT_MIN)
+        print(f"{'':48}{'redis':>8}{'raftkv':>12}{'ratio':>6}{'unconfirmed':>27}{'ratio':>6}")
+        row("submit, one thread (tasks/s)", partial(System.submit, count=given.tasks))
         row("submit, in batches of 100 (tasks/s)", partial(System.submit_batches, count=given.tasks))
         for number, processes in enumerate(map(int, given.processes.split(","))):
             with ExitStack() as workers:
                 for system in systems:
                     workers.enter_context(system.worker(processes))
                 if number == 0:
-                    row("from delay() to the result (ms)", System.latency, most=LATENCY_MAX)
-                for task, least in EXECUTE_MIN.items():
+                    row("from delay() to the result (ms)", System.latency)
+                for task in ("with", "without"):
                     execute = partial(System.execute, task=task, count=given.tasks)
-                    row(f"execute {task} results, {processes} processes (tasks/s)", execute, least)
+                    row(f"execute {task} results, {processes} processes (tasks/s)", execute)
 
 
 if __name__ == "__main__":

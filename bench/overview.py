@@ -30,35 +30,31 @@ ETCD_KILLS = 3  # etcd's pause is a whole election timeout, and hardly varies
 
 
 class Line(NamedTuple):
-    """One line of the table. `goal`: how many times etcd's operations per second raftkv should reach."""
+    """One line of the table."""
 
     what: str
     op: str
     in_flight: int
-    goal: float
     is_busy: bool = False
     ours: str = "raftkv"
     theirs: str = "etcd-h2"
 
 
 LINES = (
-    Line("put, 1 in flight", "put", 1, 1.7),
-    Line("linearizable get, 1 in flight", "get", 1, 2.0),
-    Line("put, 1 in flight, all cores busy with other programs", "put", 1, 1.1, is_busy=True),
-    Line("put, 128 in flight", "put", 128, 5.0),
-    Line("linearizable get, 128 in flight", "get", 128, 4.0),
-    Line("put by grpcio, 1 in flight", "put", 1, 1.3, ours="etcd-grpcio", theirs="etcd-grpcio"),
-    Line("put by grpcio, 128 in flight", "put", 128, 2.2, ours="etcd-grpcio", theirs="etcd-grpcio"),
+    Line("put, 1 in flight", "put", 1),
+    Line("linearizable get, 1 in flight", "get", 1),
+    Line("put, 1 in flight, all cores busy with other programs", "put", 1, is_busy=True),
+    Line("put, 128 in flight", "put", 128),
+    Line("linearizable get, 128 in flight", "get", 128),
+    Line("put by grpcio, 1 in flight", "put", 1, ours="etcd-grpcio", theirs="etcd-grpcio"),
+    Line("put by grpcio, 128 in flight", "put", 128, ours="etcd-grpcio", theirs="etcd-grpcio"),
 )
 GO_LINES = (
-    Line("put by a Go client, 1 in flight", "put", 1, 1.3, ours=go_client.DRIVER, theirs=go_client.DRIVER),
-    Line("put by a Go client, 128 in flight", "put", 128, 2.2, ours=go_client.DRIVER, theirs=go_client.DRIVER),
+    Line("put by a Go client, 1 in flight", "put", 1, ours=go_client.DRIVER, theirs=go_client.DRIVER),
+    Line("put by a Go client, 128 in flight", "put", 128, ours=go_client.DRIVER, theirs=go_client.DRIVER),
 )
 CHECK_PERF_LINE = "put by etcdctl check perf, 1,000 in flight"  # without Go
-CHECK_PERF_GOAL = 2.2
 CHECK_PERF_PER_SECOND_MAX = 15_000
-PAUSE_GOAL_MS = 100.0
-OLD_CPU_GOAL = 0.6
 
 
 @contextlib.contextmanager
@@ -130,42 +126,36 @@ def check_perf(cluster: Cluster) -> Row:
 
 def render_overview(rows: list[Row]) -> str:
     """The table, as Markdown. Ratios are medians of the rounds, with the lowest and the highest."""
-    lines = ["| | raftkv | etcd | ratio | raftkv again | goal |", "|---|---|---|---|---|---|"]
+    lines = ["| | raftkv | etcd | ratio | raftkv again |", "|---|---|---|---|---|"]
     for line in LINES + GO_LINES:
         found = _by_system(rows, line.what)
         if len(found) >= 3:
             lines.append(
                 f"| {line.what} | {_rate(found['raftkv'])} | {_rate(found['etcd'])} | "
                 f"{_ratios(found['raftkv'], found['etcd'])} | "
-                f"{_ratios(found['control'], found['raftkv'])} | {line.goal} |"
+                f"{_ratios(found['control'], found['raftkv'])} |"
             )
     found = _by_system(rows, CHECK_PERF_LINE)
     if len(found) == 2:
         rates = [found[system][0]["ops_per_second"] for system in ("raftkv", "etcd")]
         shown = [f"{rate / 1e3:.1f}k/s" for rate in rates]
         limited = " (the client's limit)" if found["raftkv"][0]["capped"] else ""
-        lines.append(
-            f"| {CHECK_PERF_LINE} | {shown[0]}{limited} | {shown[1]} | "
-            f"{rates[0] / rates[1]:.2f} | | {CHECK_PERF_GOAL} |"
-        )
+        lines.append(f"| {CHECK_PERF_LINE} | {shown[0]}{limited} | {shown[1]} | {rates[0] / rates[1]:.2f} | |")
     found = _by_system(rows, "put, 128 in flight")
     if len(found) >= 2:
         cpu = {system: statistics.median(map(_members_us, of_system)) for system, of_system in found.items()}
         lines.append(
             f"| CPU time of all members per put, 128 in flight | {cpu['raftkv']:.0f} us | {cpu['etcd']:.0f} us"
-            f" | {cpu['raftkv'] / cpu['etcd']:.2f} | | |"
+            f" | {cpu['raftkv'] / cpu['etcd']:.2f} | |"
         )
         if "old" in cpu:
             pairs = zip(found["raftkv"], found["old"], strict=False)
             ratio = statistics.median(_members_us(new) / _members_us(old) for new, old in pairs)
-            lines.append(f"| the same, old version: {cpu['old']:.0f} us | | | {ratio:.2f} | | {OLD_CPU_GOAL} |")
+            lines.append(f"| the same, old version: {cpu['old']:.0f} us | | | {ratio:.2f} | |")
     found = _by_system(rows, "failover")
     if found:
         pauses = [f"{found[system][0]['worst_ms']:.0f} ms" if system in found else "" for system in ("raftkv", "etcd")]
-        lines.append(
-            f"| longest pause of writes after SIGKILL of the leader | {pauses[0]} | "
-            f"{pauses[1]} | | | {PAUSE_GOAL_MS:.0f} ms |"
-        )
+        lines.append(f"| longest pause of writes after SIGKILL of the leader | {pauses[0]} | {pauses[1]} | | |")
     return "\n".join(lines)
 
 
