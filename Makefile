@@ -31,7 +31,7 @@ setup: $(DEV) ## the virtual environment, with all tools for development
 
 lint: check-style check-types ## style, layers of imports, and types
 
-generate: blocking-client etcd-stubs ## the blocking client and etcd's messages, from their sources
+generate: blocking-client etcd-stubs reference ## the blocking client, etcd's messages and the reference, from their sources
 
 docs: $(DEV) ## the manual as a site with search, in build/site; any warning is an error
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

@@ -1,4 +1,4 @@
-"""Hooks of mkdocs that keep the links which leave docs/ working in the site.
+"""Hooks of mkdocs that keep the links which leave docs/ working in the site, and add the help of each command.
 
 The pages are also read as files, so they link to the changelog, examples and manifests by their paths in the project.
 Each such file becomes a page below project/, and links are rewritten to lead there.
@@ -6,6 +6,7 @@ Each such file becomes a page below project/, and links are rewritten to lead th
 
 import os
 import re
+import runpy
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -57,4 +58,7 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
     def in_site(link: re.Match[str]) -> str:
         return os.path.relpath(page_name((source.parent / link[0]).resolve()), Path(name).parent)
 
-    return LINK.sub(in_site, markdown)
+    markdown = LINK.sub(in_site, markdown)
+    if name == "reference/cli.md":
+        markdown = runpy.run_path(str(PROJECT / "tools" / "generate_reference.py"))["with_help"](markdown)
+    return markdown

@@ -57,8 +57,8 @@ $(COMPILED)/.installed: $(DEV) setup.py $(shell find raftkv cli -name '*.py')
 blocking-client: $(DEV) ## the blocking client, from the asyncio client
 	$(BIN)/python tools/generate_blocking.py
 
-synopses: $(DEV) ## the usage lines of docs/reference/cli.md, from the specifications of the verbs
-	$(BIN)/python tools/generate_synopses.py
+reference: $(DEV) ## the synopses, settings and errors in docs/reference/, from their declarations
+	$(BIN)/python tools/generate_reference.py
 
 etcd-stubs: $(DEV) ## etcd's messages, from the .proto files
 	$(BIN)/python tools/generate_etcd_stubs.py
