@@ -42,7 +42,7 @@ plugins:
 
 not_in_nav: |
   /project/
-  /decisions/0*
+  /contributing/decisions/0*
 
 nav:
   - Contents: index.md
@@ -51,33 +51,41 @@ nav:
       - quick-start.md
   - How-to:
       - Programs: [programs.md, client.md, recipes.md, testing.md]
-      - Jobs: [first-job.md, jobs.md, python-workers.md, workers.md, sweeps.md, recurring-jobs.md, merge-platform.md]
+      - Jobs: [jobs.md, workers.md, sweeps.md]
       - Sharing: [pools.md, teams.md, usage.md]
-      - Other libraries: [torch.md, celery.md, integrations.md]
+      - PyTorch: [torch.md, spot-machines.md, torchft.md, torch-store.md]
+      - Other libraries: [celery.md, integrations.md]
       - Setting up: [deployment.md, kubernetes.md, tls.md, auth.md]
-      - Operating: [operations.md, monitoring.md, console.md, troubleshooting.md, repairs.md]
+      - Operating: [backups.md, members.md, upgrading.md, monitoring.md, console.md, troubleshooting.md]
       - etcd: [moving-from-etcd.md, etcd-engine.md]
-  - Explanation:
-      - For users: [why.md, concepts.md, which-recipe.md, performance.md, fault-testing.md]
-      - For contributors:
-          - architecture.md
-          - Consensus: consensus.md
-          - store.md
-          - decisions/README.md
-          - glossary.md
-          - project/CONTRIBUTING.md
+  - Explanation: [why.md, concepts.md, which-recipe.md, performance.md]
   - Reference:
       - Python:
-          - Overview: api/index.md
-          - The client: api/client.md
-          - Transactions and results: api/values.md
-          - Locks and other recipes: api/locks.md
-          - Jobs: api/jobs.md
-          - Pools: api/pools.md
-          - Adapters and tests: api/adapters.md
-      - cli.md
-      - configuration.md
-      - errors.md
-      - console-routes.md
-      - etcd-compat.md
+          - Overview: reference/api/index.md
+          - The client: reference/api/client.md
+          - Transactions and results: reference/api/values.md
+          - Locks and other recipes: reference/api/locks.md
+          - Jobs: reference/api/jobs.md
+          - Pools: reference/api/pools.md
+          - Adapters and tests: reference/api/adapters.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/errors.md
+      - reference/console-routes.md
+      - reference/etcd-compat.md
+      - Exact rules:
+          - reference/client.md
+          - reference/jobs.md
+          - reference/sharing.md
+          - reference/torch.md
+          - reference/adapters.md
+          - reference/operations.md
       - project/CHANGELOG.md
+  - Contributing:
+      - project/CONTRIBUTING.md
+      - contributing/architecture.md
+      - Consensus: contributing/consensus.md
+      - contributing/store.md
+      - contributing/fault-testing.md
+      - contributing/decisions/README.md
+      - contributing/glossary.md

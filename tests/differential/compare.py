@@ -183,7 +183,7 @@ def is_watched(request: rpc.WatchCreateRequest, event: kv.Event) -> bool:
 
 
 def differs_when_full(request: Any) -> bool:
-    """Whether etcd and raftkv answer differently on purpose while the store is full: see docs/reference/etcd-compat.md."""
+    """Whether etcd and raftkv differ on purpose while the store is full: see docs/reference/etcd-compat.md."""
     if isinstance(request, rpc.LeaseGrantRequest):
         return request.TTL > LEASE_TTL_MS_MAX // 1000
     if not isinstance(request, rpc.TxnRequest):

@@ -16,8 +16,7 @@ from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
 from tests.public import public_objects
 
-# Codes whose class leaves the answer to the single error.
-OUTCOME_IN_THE_ERROR = {"no_quorum", "deadline_exceeded", "client_closed"}
+TUTORIAL_AND_EXPLANATION = {"index", "install", "quick-start", "why", "concepts", "which-recipe", "performance"}
 
 
 def verb_sections(project: Path) -> dict[str, str]:
@@ -26,11 +25,13 @@ def verb_sections(project: Path) -> dict[str, str]:
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-def test_the_synopses_are_those_of_the_specifications(project: Path) -> None:
-    text = (project / "docs/reference/cli.md").read_text()
-    assert text == runpy.run_path(str(project / "tools" / "generate_synopses.py"))["with_synopses"](text), (
-        "run tools/generate_synopses.py"
-    )
+def test_the_generated_parts_are_current(project: Path) -> None:
+    for page, generate in runpy.run_path(str(project / "tools" / "generate_reference.py"))["PAGES"].items():
+        text = (project / "docs" / "reference" / page).read_text()
+        assert text == generate(text), "run `make generate`"
+
+
+def test_every_option_is_documented(project: Path) -> None:
     for name, section in verb_sections(project).items():
         verb = load_verb(name)
         options = [option for command in (verb, *verb.actions.values()) for option in command.options]
@@ -46,31 +47,23 @@ def test_global_options_are_documented(project: Path) -> None:
     assert [option.name for option in GLOBAL_OPTIONS if f"`{option.name}" not in text] == []
 
 
-def error_rows(project: Path) -> dict[str, tuple[str, str]]:
-    """(heading, meaning) of each code in the tables of docs/reference/errors.md that are ordered by outcome."""
-    page = (project / "docs/reference/errors.md").read_text().partition("\n## ")[2]
-    found = [
-        (code, (section.partition("\n")[0], meaning))
-        for section in page.split("\n## ")
-        for codes, meaning in re.findall(r"^\| (`\w+`(?:, `\w+`)*) \| (.*) \|$", section, flags=re.MULTILINE)
-        for code in re.findall(r"\w+", codes)
-    ]
-    assert len(found) == len(dict(found)), "a code has one row"
-    return dict(found)
-
-
 def test_every_error_code_is_documented_and_no_other(project: Path) -> None:
-    assert set(error_rows(project)) == set(all_codes())
+    page = (project / "docs/reference/errors.md").read_text()
+    assert sorted(re.findall(r"^\| `(\w+)` \| `\w+` \| \S", page, re.MULTILINE)) == sorted(all_codes())
 
 
-def test_the_documented_outcome_is_that_of_the_class(project: Path) -> None:
-    for code, (heading, meaning) in error_rows(project).items():
-        assert meaning, code
-        if code in OUTCOME_IN_THE_ERROR:
-            assert heading == "Outcome in the error", code
-        else:
-            outcome = "Outcome unknown" if all_codes()[code].may_have_happened else "Nothing was changed"
-            assert heading == outcome, code
+def written_words(page: Path) -> int:
+    """The words of a page without its code blocks and the targets of its links."""
+    text = re.sub(r"```.*?```|(?<=\n\n)(?:    [^\n]*\n)+|\]\([^)]*\)", "", page.read_text(), flags=re.DOTALL)
+    return len(re.findall(r"\S*\w\S*", text))
+
+
+def test_the_manual_stays_short(project: Path) -> None:
+    words = {page.stem: written_words(page) for page in (project / "docs").glob("*.md")}
+    assert sum(words.values()) <= 25_000
+    how_to = words.keys() - TUTORIAL_AND_EXPLANATION - {"troubleshooting"}  # one guide for all symptoms
+    assert {name: words[name] for name in how_to if words[name] > 900} == {}
+    assert written_words(project / "CHANGELOG.md") <= 2_500
 
 
 def test_codes_with_an_exit_code_of_their_own_exist() -> None:
@@ -88,7 +81,8 @@ def test_each_page_has_one_top_heading_and_is_in_the_contents(project: Path) -> 
     for page in (project / "docs").rglob("*.md"):
         text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
         assert text.startswith("# ") and "\n# " not in text, page
-        assert page.parent.name != "docs" or page.name == "index.md" or f"({page.name})" in contents, page
+        is_listed = f"({page.relative_to(project / 'docs')})" in contents
+        assert is_listed or page.name == "index.md" or page.parent.name in ("api", "decisions"), page
 
 
 def test_the_reference_has_every_public_class_and_function(project: Path) -> None:

@@ -47,3 +47,23 @@ def test_files_that_are_named_exist(project, pages):
         if not any(file == name or file.endswith("/" + name) for file in files)
     ]
     assert missing == []
+
+
+def test_the_paths_of_the_glossary_begin_at_the_package(project):
+    paths = re.findall(r"`([\w/]+\.py)`", (project / "docs/contributing/glossary.md").read_text())
+    assert len(paths) > 20
+    assert [path for path in paths if not (project / "raftkv" / path).is_file()] == []
+
+
+def test_pages_and_headings_that_messages_and_comments_name_exist(project):
+    sources = [project / name for name in ("Dockerfile", "docker-compose.yml", "setup.py")]
+    sources += [path for folder in ("raftkv", "cli", "examples") for path in (project / folder).rglob("*.py")]
+    sources += [path for path in (project / "deploy").rglob("*") if path.is_file()]
+    named = re.compile(r"""(?:"([A-Z][\w ]+)" in )?\b(docs/[\w/-]+\.md)(?:, \\?"?([A-Z][\w ]+)\\?["\)])?""")
+    broken = [
+        f"{source.relative_to(project)}: {page} {before or after}"
+        for source in sources
+        for before, page, after in named.findall(source.read_text())
+        if not (project / page).is_file() or f"# {before or after}" not in (project / page).read_text()
+    ]
+    assert broken == []
