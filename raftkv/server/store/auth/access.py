@@ -127,7 +127,7 @@ class Access:
 
     @property
     def generation(self) -> int:
-        """Changes whenever the result of a check may have changed."""
+        """A number that changes whenever the result of a check may have changed."""
         return self._auth.generation
 
     def check(self, command: Sequence[Any], user: str | None, auth_revision: int) -> None:
@@ -142,7 +142,8 @@ class Access:
             try:
                 rule(self._leases, grants, command)
             except PermissionDenied:
-                # Users without rights for pools are spared those rules, until they can permit or explain something.
+                # A user without any pool right is first checked without the pool rules. They are tried only after a
+                # refusal, because they may permit the command or give a better error message.
                 outsider = self._pool_rights.of_outsider(grants) if self._pool_rights and rule in _POOL_RULES else None
                 if outsider is None:
                     raise
@@ -187,7 +188,7 @@ def _any_user(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """With a lease, the user must be able to write all keys of it, because they are deleted with the lease."""
+    """A put with a lease needs write permission on all keys of that lease, because they are deleted together."""
     _, _, key, _, lease_id, flags = command
     _require(grants.write.covers_key(key))
     if flags & PREV_KV:
@@ -208,9 +209,7 @@ def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """All branches are checked, including nested ones: the one that is taken reveals something about
-    the compared keys.
-    """
+    """All branches are checked, also nested ones, because the chosen branch reveals something about the compares."""
     _, _, compares, success, failure = command
     for compare in compares:
         # Unlike a range, a comparison reads no history. So a user who sees a pool may compare the key of a grant.
@@ -239,7 +238,7 @@ def _reserved(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """The answer also reveals when a key that it has replaced was created."""
+    """Both prefixes need read and write permission: the answer also reveals when a replaced key was created."""
     _, _, guards, prefix, _, new_prefix = command
     _require(grants.read.covers_all(key for key, _ in guards))
     for start in (prefix, new_prefix) if new_prefix else (prefix,):
@@ -287,7 +286,10 @@ def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Answers are stored, so the older commands keep their refusal in the first format."""
+    """Changing a pool needs write permission on its pool key.
+
+    In FIRST_FORMAT the older commands keep their generic error message, because sessions store answers.
+    """
     key = pool_key(command[2])
     if not grants.write.covers_key(key):
         _require(isinstance(grants, PoolGrants) or command[0] == POOL_CONFIGURE)
@@ -297,7 +299,7 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
 
 
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """The lease is treated as by PUT. So nobody can repeat or change the request of another user."""
+    """The lease is checked as for a PUT. So no user can repeat or change another user's request."""
     if isinstance(grants, PoolGrants):
         grants.check_request(command[2], command[4])
     else:
@@ -313,7 +315,7 @@ def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """In the first format there are no rights for single pools, so the requests of all must be readable."""
+    """FIRST_FORMAT has no rights for single pools, so there the user must be able to read the keys of all pools."""
     if isinstance(grants, PoolGrants):
         grants.check_read(command)
     else:
@@ -321,9 +323,10 @@ def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterable[bytes]:
-    """The keys of a lease, without those of a large one that are certainly covered.
+    """The keys of a lease that need a permission check.
 
-    Otherwise each put on a lease would take as long as the lease has keys.
+    For a large lease, keys that are certainly covered are skipped. Otherwise each put on a lease would take time in
+    proportion to the number of its keys.
     """
     lease = leases.get(lease_id)
     if lease is None:
@@ -332,7 +335,7 @@ def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterabl
 
 
 def _keys_in_doubt(keys: SortedKeys, coverage: Coverage) -> Iterator[bytes]:
-    """The keys outside the ranges, and those of pools, whose rights also depend on the owners of requests."""
+    """The keys outside the covered ranges, and all pool keys, whose rights also depend on who owns the request."""
     start: bytes | None = b""
     while start is not None and (key := next(keys.starting_at(start), None)) is not None:
         start = coverage.covered_until(key)

@@ -71,7 +71,7 @@ def _enable(state: "State", command: Command) -> Answer:
 
 
 def _disable(state: "State", command: Command) -> Answer:
-    """All logins end, so that none of them is valid again when authentication is enabled later."""
+    """AUTH_DISABLE. It ends all logins, so that none becomes valid again when authentication is re-enabled."""
     auth = state.auth
     if not auth.enabled:
         return [OK, state.mvcc.revision]
@@ -108,7 +108,8 @@ def _user_delete(state: "State", command: Command) -> Answer:
 def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> None:
     """Raises InvalidRequest for a USER_CHANGE_PASSWORD whose password apply would drop.
 
-    The leader calls it before the log, because members of earlier releases must apply each entry in the same way.
+    The leader calls it before proposing. Apply cannot refuse the command, because members of earlier releases would
+    accept it.
     """
     user = auth.users.get(command[2])
     # Any other caller gets `permission_denied` from apply, and learns nothing about the user.

@@ -1,10 +1,12 @@
-"""The rights for single pools, and the owners of requests. They hold from TEAMS_FORMAT on.
+"""The rights for single pools, and the owners of requests. They apply from TEAMS_FORMAT on.
 
-A right is a permission for a key that never exists: `pool_key` (write: administer, read: see) or `use_key` (write:
-use). Write permission for the key of a grant allows using every pool with that request id.
+A right is a permission on a key that is never stored. Write on `pool_key` allows administering the pool, and read
+allows seeing it. Write on `use_key` allows using it. Write permission for the key of a grant allows using every pool
+with that request id.
 
-A request ends with its key, so every write that can reach the key has to respect the owner. Therefore the owner is part
-of the user's coverage: the rules of access.py for puts, deletes, transactions and leases need no case for pools.
+A request ends when its key is deleted, so every write that can reach the key has to respect the owner. Therefore the
+owner is part of the user's coverage: the rules of access.py for puts, deletes, transactions and leases need no case for
+pools.
 """
 
 from typing import Any, Final, Iterable, Sequence
@@ -45,7 +47,7 @@ def _touches(coverage: Coverage, prefix: bytes) -> bool:
 
 
 class PoolGrants(Grants):
-    """The permissions of a user who has one below `raftkv.pools/`, with the rights that follow from them."""
+    """The permissions of a user with any permission below `raftkv.pools/`, and the pool rights that they imply."""
 
     __slots__ = ("_pools", "administers_all", "granted", "sees_any")
 
@@ -81,12 +83,15 @@ class PoolGrants(Grants):
         """Whether the user may end or change the request."""
         if any(administers(self.granted, pool) for pool in request.demand):
             return True
-        if not request.user:  # it was made without users, or in the first format
+        if not request.user:  # The request has no owner: it was made without authentication, or in FIRST_FORMAT.
             return self.granted.write.covers_key(grant_key(request.id))
         return request.user == self.user and self.may_request(request.id, request.demand)
 
     def check_request(self, request_id: str, pools: Iterable[str]) -> None:
-        """Raises PermissionDenied. The request of another user is protected by the rule for the keys of its lease."""
+        """Raise PermissionDenied unless the user may use all these pools.
+
+        The owner is not checked here. The check of the lease's keys protects another user's request.
+        """
         for pool in sorted(pools):
             if not self.may_request(request_id, (pool,)):
                 raise PermissionDenied(
@@ -94,7 +99,7 @@ class PoolGrants(Grants):
                 )
 
     def check_release(self, request_id: str) -> None:
-        """Raises PermissionDenied."""
+        """Raise PermissionDenied unless the user may release the request."""
         request = self._pools.requests.get(request_id)
         if request is None and not (self.sees_any or self.granted.write.covers_key(grant_key(request_id))):
             raise PermissionDenied(f"user {self.user!r} has no request {request_id!r}, and no right for any pool")
@@ -106,7 +111,7 @@ class PoolGrants(Grants):
             )
 
     def owns_key(self, key: bytes) -> bool:
-        """Whether it is the key of one of the user's requests. Without any right, the user may still see and end it."""
+        """Whether the key belongs to one of the user's requests. An owner needs no right to see and end a request."""
         request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         return request is not None and request.user == self.user
 
@@ -117,7 +122,10 @@ class PoolGrants(Grants):
         return self.write.covers_key(key)
 
     def check_read(self, command: Sequence[Any]) -> None:
-        """Raises PermissionDenied. `PoolRights.visible` removes other pools from the answers that list all."""
+        """Raise PermissionDenied unless the user may see the pool that is read.
+
+        For a read of all pools, one visible pool is enough: `PoolRights.visible` removes the others from the answer.
+        """
         pools: Iterable[str] = ()
         if command[0] == POOL_WHY:
             request = self._pools.requests.get(command[2])
@@ -134,7 +142,7 @@ class PoolGrants(Grants):
 
 
 class _Readable(Coverage):
-    """What was granted, and the keys of single requests in the pools that the user sees."""
+    """The granted read ranges, plus the single keys of requests in pools that the user may see."""
 
     __slots__ = ("_grants",)
 
@@ -146,7 +154,8 @@ class _Readable(Coverage):
         if Coverage.covers_key(self, key):
             return True
         if not key.startswith(_REQUEST_PREFIXES):
-            return key == KEY_PREFIX and self._grants.sees_any  # `raftkv pool acquire` reads it to reach the cluster
+            # `raftkv pool acquire` reads this key to check that it can reach the cluster.
+            return key == KEY_PREFIX and self._grants.sees_any
         # A client has to learn that its request has ended, so it may read a key that belongs to no request.
         request = self._grants.request_at(key)
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
@@ -157,7 +166,7 @@ class _Readable(Coverage):
 
 
 class _Writable(Coverage):
-    """What was granted, with the keys of the requests that the user controls, and without those of the others."""
+    """The granted write ranges, plus the keys of requests that the user controls, minus those of other requests."""
 
     __slots__ = ("_grants",)
 
@@ -172,7 +181,7 @@ class _Writable(Coverage):
         return self._grants.controls(request) and (key == _key_of(request) or Coverage.covers_key(self, key))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # A range can hold the requests of anybody, and to look at each of them would take too long.
+        # A range can contain requests of any user, and checking each of them would take too long.
         if range_end and not self._grants.administers_all and _REQUEST_KEYS.parts(key, range_end):
             return False
         return Coverage.covers(self, key, range_end)
@@ -195,7 +204,7 @@ class PoolRights:
         self._generation = -1
 
     def extended(self, grants: Grants, generation: int) -> Grants:
-        """The permissions by which a user other than root is checked. `generation`: that of the users and roles."""
+        """The permissions to check a non-root user with. `generation` is the current `Auth.generation`."""
         if self._cluster.format < TEAMS_FORMAT:
             return grants
         if generation != self._generation:
@@ -207,7 +216,10 @@ class PoolRights:
         return found
 
     def of_outsider(self, grants: Grants) -> PoolGrants | None:
-        """For a user without any right for pools, who may still own requests. None for others."""
+        """PoolGrants for a user who has no pool right but may still own requests.
+
+        Returns None for all other users, and before TEAMS_FORMAT.
+        """
         if self._cluster.format < TEAMS_FORMAT or isinstance(grants, PoolGrants):
             return None
         return PoolGrants(grants, self._pools)

@@ -1,9 +1,11 @@
-"""With users: whose request of a pool it is, which tenant it counts for, and how much weight it may give itself.
+"""Decides the owner, the tenant and the maximum weight of a pool request while authentication is on.
 
-The tenant is the user or one of its roles. A user has several such names, and must not gain by choosing among them. So
-a name for which a pool has a quota or a weight has to be used. Of the other names, a user has one at a time in a pool.
+The tenant is the user's name or one of its roles. A user must not gain an advantage by choosing among these names. So
+if the pool has a quota or a weight for one of them, that name must be used. Otherwise a user can use only one of its
+names at a time in a pool.
 
-Before TEAMS_FORMAT the tenant was free text. Programs with the right of that time keep the names that are nobody's.
+Before TEAMS_FORMAT the tenant was free text. A client with the permission of that time (write on the grant's key) may
+still use names that belong to no user or role.
 """
 
 from contextlib import suppress
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
-    """The owner ("": none) and the tenant of a valid request. Raises PermissionDenied."""
+    """The owner ("" if there is none) and the tenant of a valid request. Raises PermissionDenied."""
     _, _, request_id, _, demand, options = command
     named: str = options.get("tenant", "")
     known = state.pools.requests.get(request_id)
@@ -44,7 +46,8 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     if known is None or known.weight != options.get("weight", 0):
         _check_weight(grants, pools, options)
     if known is not None:
-        return grants.user, named  # it is refused later unless this is the tenant that it has
+        # The request exists already. If `named` is not its tenant, `request_grant` refuses the command later.
+        return grants.user, named
     return grants.user, _new_tenant(state.auth, state.pools, grants, command)
 
 
@@ -52,7 +55,7 @@ def expected_tenant(auth: Auth, all_pools: Pools, user: str | None, command: Com
     """The tenant that apply would give a valid new request now."""
     named: str = command[5].get("tenant", "")
     if user and auth.enabled and not named:
-        with suppress(PermissionDenied):  # apply refuses it
+        with suppress(PermissionDenied):  # Apply will refuse the request in that case.
             return _new_tenant(auth, all_pools, auth.grants_of(user, NEVER_OUTDATED), command)
     return named
 
@@ -62,7 +65,7 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     named: str = options.get("tenant", "")
     pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
     if "for_user" in options:
-        if options["for_user"] not in auth.users:  # it was deleted after it had submitted its jobs
+        if options["for_user"] not in auth.users:  # The user was deleted after it had submitted its jobs.
             return named or options["for_user"]
         grants = auth.grants_of(options["for_user"], NEVER_OUTDATED)
     is_administrator = all(administers(grants, name) for name in pools)
@@ -95,7 +98,7 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
 
 
 def _takes_free_name(pool: Pool, name: str) -> bool:
-    """Whether the pool knows the name, or else gives nothing to a new name."""
+    """Whether the pool has a quota or weight for the name, or gives a new name no quota or share of its own."""
     return name in pool.quotas or name in pool.tenant_weights or not (pool.share or ANY_TENANT in pool.quotas)
 
 
@@ -113,7 +116,8 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     in_use: set[str] = set()
     for request in all_pools.requests.values():
         if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
-            if request.tenant == wanted:  # the result does not depend on the order, which differs between members
+            # Returning early keeps the outcome independent of the order of requests, which differs between members.
+            if request.tenant == wanted:
                 return {wanted}
             in_use.add(request.tenant)
     return in_use or own
@@ -125,7 +129,8 @@ def _weighted(names: set[str], pool: Pool) -> set[str]:
 
 def _check_weight(grants: Grants, pools: Mapping[str, Pool], options: Mapping[str, Any]) -> None:
     weight = options.get("weight", 0)
-    # Programs that have the right for all pools could always choose their weight, so only a setting limits them.
+    # Clients with write permission on grant keys could choose any weight in earlier versions. So only an explicit
+    # `weight_max` limits them.
     has_all_pools = bool(grants.write.parts(GRANT_PREFIX, prefix_range_end(GRANT_PREFIX)))
     default_max = WEIGHT_MAX if has_all_pools else 0
     for name, pool in pools.items():

@@ -29,7 +29,7 @@ AUTH_KEY: Final = b"auth"
 USER_PREFIX: Final = b"auth/user/"
 ROLE_PREFIX: Final = b"auth/role/"
 QUOTA_PREFIX: Final = b"auth/quota/"
-_END: Final = b"auth0"  # sorts after all of them
+_END: Final = b"auth0"  # This key sorts after all auth keys.
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 ISSUED_MAX: Final = 100_000
@@ -39,7 +39,7 @@ _generations = count(1)  # shared by all stores of a process, so that no two of 
 
 @dataclass(slots=True, repr=False)
 class User:
-    """One user. `password` is a hash, or "" if there is none. Since BCRYPT_FORMAT it may be one that etcd made."""
+    """One user. `password` is a hash, or "" if there is none. From BCRYPT_FORMAT on, the hash may come from etcd."""
 
     password: str
     no_password: bool
@@ -48,7 +48,7 @@ class User:
 
 
 class IssuedToken(NamedTuple):
-    """A login token. Members accept it until it expires unused."""
+    """A login token. Members accept it until it has been unused for too long."""
 
     digest: bytes
     user: str
@@ -76,9 +76,9 @@ class Auth:
         self.revision = 1
         self.since = 0
         self.users: dict[str, User] = {}
-        self.roles: dict[str, list[Permission]] = {}  # permissions by key
-        self.quotas: dict[str, dict[str, int]] = {}  # of the roles that have any
-        # Changes with every change of users and roles. Results of earlier checks must be computed again then.
+        self.roles: dict[str, list[Permission]] = {}  # The permissions of each role, sorted by start key.
+        self.quotas: dict[str, dict[str, int]] = {}  # The quotas by role. A role without quotas has no entry.
+        # This number changes with every change of users and roles, which invalidates the results of earlier checks.
         self.generation = next(_generations)
         # Tokens that this member has not registered yet. They are not replicated state.
         self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
@@ -152,7 +152,7 @@ class Auth:
         return issued
 
     def take_over(self, other: "Auth") -> None:
-        """Replace another store's Auth with the same state. Its tokens that were not taken yet are taken from here."""
+        """Take over from the Auth of another store with the same state, including its tokens not yet taken."""
         self.issued = other.issued
         self.generation = other.generation
 
@@ -193,7 +193,10 @@ def auth_keys(keyspace: Keyspace) -> list[bytes]:
 
 
 def load_auth(keyspace: Keyspace) -> Auth:
-    """The committed state. Off and empty if there is none. Raises Unsupported for a newer format, Corruption."""
+    """Load the committed users and roles. Without any records, authentication is off.
+
+    Raises Unsupported for a newer format, or Corruption.
+    """
     auth = Auth()
     start: bytes | None = AUTH_KEY
     while start is not None:
