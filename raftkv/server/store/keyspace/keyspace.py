@@ -61,7 +61,7 @@ class Window:
 class Keyspace(Protocol):
     """Keys may have any length from 1 byte. `end` None: to the end of the table."""
 
-    # Set it before the reads of a turn: the first one then looks whether another program has changed the data.
+    # Set this before a series of reads. The first read then checks whether another program has written to the file.
     may_be_changed: bool
 
     def get(self, table: int, key: bytes) -> bytes | None: ...

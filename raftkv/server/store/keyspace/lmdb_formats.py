@@ -2,8 +2,8 @@
 
 A store has the format of LMDB 0.9, because lmdb_pages.py reads its pages. py-lmdb 3 also has the engine of LMDB 1.0,
 and version 0.1.0 made its files with whichever was the default. Such a file can be read, and is converted before it is
-written (lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so nothing
-repairs it.
+written (lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so that no
+repair is attempted.
 """
 
 import os
@@ -19,7 +19,7 @@ from raftkv.server.store.keyspace.lmdb_pages import MAGIC, PAGE_SIZES
 class Format(NamedTuple):
     """What a meta page says about its file."""
 
-    header_bytes: int  # before the magic number
+    header_bytes: int  # The size of the page header, which precedes the magic number.
     version: int
 
 
@@ -27,14 +27,15 @@ LMDB_0_9: Final = Format(16, 1)
 LMDB_1_0: Final = Format(24, 3)
 
 _ENGINES: Final = {LMDB_0_9: (0, 9), LMDB_1_0: (1, 0)}
-_START_BYTES: Final = 64  # of a meta page: its magic number and version are within them
+_START_BYTES: Final = 64  # The magic number and the version lie within this many bytes from the start of a meta page.
 _MAGIC_AND_VERSION: Final = struct.Struct("<II")
 
 
 def format_of(path: str) -> Format:
     """The format of a file.
 
-    That of a store if the file is missing, empty or damaged: opening it shows which. Raises OSError.
+    Returns LMDB_0_9 if the file is missing, empty or damaged. Opening the file then shows which of these it is. Raises
+    OSError.
     """
     try:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -45,13 +46,13 @@ def format_of(path: str) -> Format:
         second = next(filter(None, (_format_at(file, offset) for offset in PAGE_SIZES)), None)
     finally:
         os.close(file)
-    # No format changes between the two meta pages. If they disagree, one of them is damaged.
+    # Both meta pages of an intact file have the same format. If they disagree, one of them is damaged.
     found = {each for each in (first, second) if each is not None}
     return found.pop() if len(found) == 1 else LMDB_0_9
 
 
 def _format_at(file: int, offset: int) -> Format | None:
-    """None: no meta page begins there."""
+    """The format of the meta page at `offset`. None if no meta page starts there."""
     start = os.pread(file, _START_BYTES, offset)
     for header_bytes in range(0, len(start) - _MAGIC_AND_VERSION.size + 1, 4):
         magic, version = _MAGIC_AND_VERSION.unpack_from(start, header_bytes)
@@ -61,7 +62,7 @@ def _format_at(file: int, offset: int) -> Format | None:
 
 
 def engine_options(path: str, file_format: Format) -> dict[str, Any]:
-    """The arguments with which `lmdb.open` uses the engine of a format, whatever its default is. Raises Unsupported."""
+    """The arguments that make `lmdb.open` use the engine for a format instead of its default. Raises Unsupported."""
     if file_format not in _ENGINES:
         raise Unsupported(
             f"{path} has a format of LMDB that this version of raftkv does not know (data version "
@@ -72,7 +73,8 @@ def engine_options(path: str, file_format: Format) -> dict[str, Any]:
     try:
         options = {"lib_version": major}
         found = lmdb.version(**options)[:2]
-    except (TypeError, lmdb.Error):  # before py-lmdb 3, and in a build with the system's library, there is one engine
+    except (TypeError, lmdb.Error):
+        # py-lmdb has only one engine before version 3, and when it is built with the system's library.
         options, found = {}, lmdb.version()[:2]
     if found != engine:
         raise Unsupported(

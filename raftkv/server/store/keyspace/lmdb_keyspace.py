@@ -43,19 +43,21 @@ _DAMAGED = (
     *(lmdb.IncompatibleError, lmdb.BadValsizeError, lmdb.BadTxnError, lmdb.CursorFullError, lmdb.PageFullError),
     lmdb.BadDbiError,
 )
-"""What LMDB says about pages that make no sense. It checks little."""
+"""The errors that LMDB raises for damaged pages. LMDB detects only a small part of all damage."""
 _ENDED_BY_DAMAGE = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV)
 _EXIT_DAMAGED = 3
 _STOP_SECONDS = 10
 _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_READERS_MAX = 126  # the event loop's transaction, copies, and processes that inspect the file
+_READERS_MAX = 126  # Reader slots are used by the event loop, by copies, and by processes that inspect the file.
 _key_of, _value_of = itemgetter(0), itemgetter(1)
-_FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
-_FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
-_UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
-_PAGES_PER_RECORD = 4  # its leaf, a neighbour that is split or merged, and at most as many branches
-_CONVERTED_BYTES = 16 * 1024 * 1024  # in one transaction
+_FROM_MEMORY_SECONDS_MAX = 5e-6  # A slower get may have read from disk. An NVMe disk needs twice this long.
+_FIRST_KEYS = 32  # `keys` reads only this many keys at first, because most ranges are small.
+# LMDB starts writing before the commit once a transaction has changed 131,071 pages. This limit stays below that.
+_UNWRITTEN_PAGES_MAX = 120_000
+# Changing a record touches its leaf, a neighbour that is split or merged, and at most as many branch pages.
+_PAGES_PER_RECORD = 4
+_CONVERTED_BYTES = 16 * 1024 * 1024  # A conversion writes this much per transaction.
 
 
 P = ParamSpec("P")
@@ -66,7 +68,7 @@ _OPEN: WeakValueDictionary[str, "LmdbKeyspace"] = WeakValueDictionary()
 
 
 def _reading(method: Callable[P, T]) -> Callable[P, T]:
-    """Raise an error of LMDB as one of ours."""
+    """A decorator that translates LMDB's errors into Corruption, NoSpace or DiskFailure."""
 
     @wraps(method)
     def read(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -82,9 +84,9 @@ def _reading(method: Callable[P, T]) -> Callable[P, T]:
 
 @dataclass(slots=True)
 class _IdlePeriod:
-    """The time between two commits, in which this process does not write to the file. Each has an object of its own."""
+    """The time between two commits, in which this process does not write to the file. Each period is a new object."""
 
-    written_ns: int  # the file's time of modification, as it was seen last
+    written_ns: int  # The file's modification time when it was last checked.
 
 
 class LmdbKeyspace:
@@ -95,35 +97,39 @@ class LmdbKeyspace:
 
     def __init__(self, path: str, map_bytes: int, *, read_only: bool = False, can_redo: CanRedo | None = None) -> None:
         self.path = path
-        # In this order. `close` takes all of them, because it unmaps the file.
+        # These locks are acquired in this order. `close` takes all of them, because it unmaps the file.
         self._copying, self._checking, self._committing = Lock(), Lock(), Lock()
-        self._copy_file: int | None = None  # while a copy is written
+        self._copy_file: int | None = None  # The descriptor of the target file while a copy is being written.
         self._copy_lock = Lock()
         self._closed = False
         self.may_be_changed = False
         self._sums: PageSums | None = None
-        self._trees: Trees = {}  # of the transaction that reads
-        self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
-        self._file = -1  # to see when it was last written
+        self._trees: Trees = {}  # The trees as the read transaction sees them.
+        self._disk_reads = 0  # The reading thread's count of major page faults when it last verified checksums.
+        self._file = -1  # A descriptor of the store's file, used to read its modification time.
         self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
-        self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
-        self._writes_before_round = 0  # of the scrub
-        self._is_scrubbing = False  # the scrub may have read pages from the disk that it has not found whole
-        self._used_bytes: int | None = None  # each tick asks for it, and it changes only with the read transaction
+        # The number of writes by other programs that were noticed, and how many of them a complete scrub has covered
+        # since. The scrub (`check`) verifies the checksums of all pages.
+        self._foreign_writes = self._compared_writes = 0
+        self._writes_before_round = 0  # The value of `_foreign_writes` when the current round of the scrub began.
+        self._is_scrubbing = False  # True while the scrub may have read pages into memory that it has not found intact.
+        # A cache: every tick reads this value, and it changes only when the read transaction is renewed.
+        self._used_bytes: int | None = None
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
         existed = os.path.exists(path)
         if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
             raise DiskFailure(f"{path} is already open in this process", details={"file": path})
         try:
             file_format = format_of(path)
-            # This refuses an unknown format before the checksums take its pages for damaged ones.
+            # Refuse an unknown format first. Otherwise the checksums would report its pages as damaged.
             engine_options(path, file_format)
             if not read_only:
                 if file_format == LMDB_1_0:
                     _convert(path)
                     file_format = LMDB_0_9
                 if existed and os.path.getsize(path):
-                    # Before LMDB, which ends the process at some damaged pages.
+                    # The checksums are verified before LMDB opens the file, because some damaged pages make LMDB abort
+                    # the process.
                     self._sums = PageSums(path, can_redo=can_redo)
                 prepare_lock_file(path)
             self._env: Any = _open_environment(path, file_format, map_bytes, read_only)
@@ -140,11 +146,12 @@ class LmdbKeyspace:
         except lmdb.Error as error:
             self._env.close()
             if missing_bytes:
-                os.truncate(path, os.path.getsize(path) - missing_bytes)  # the next start finds the same
+                # Restore the size, so that the next start detects the same damage.
+                os.truncate(path, os.path.getsize(path) - missing_bytes)
             raise _store_error(error, path) from error
         if not read_only:
             if self._sums is None:
-                remove_sums(path)  # the store is new, so they are those of a lost one
+                remove_sums(path)  # The store is new, so any existing checksums belong to a store that was lost.
                 self._sums = PageSums(path)
             self._sums.on_commit()
             self._trees = self._sums.trees
@@ -193,10 +200,10 @@ class LmdbKeyspace:
         return following is None or (end is not None and following >= end)
 
     def _notice_foreign_writes(self) -> None:
-        """Look whether another program has written to the file since the last commit.
+        """Check whether another program has written to the file since the last commit.
 
-        Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time
-        as a commit is left to the scrub.
+        If so, no page in memory can be trusted until the scrub has verified all of them. A foreign write during a
+        commit is not noticed here; only the scrub finds it.
         """
         idle = self._idle
         if idle is None:
@@ -204,9 +211,9 @@ class LmdbKeyspace:
         try:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
-            return  # closed just now, because another store takes its place
-        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a
-        # later commit.
+            return  # The file was just closed, because another store replaces this one.
+        # The commit thread ends the idle period before it writes. So if the same period is still current, the new
+        # modification time does not come from a commit.
         if written_ns == idle.written_ns or self._idle is not idle:
             return
         if self._foreign_writes == self._compared_writes:
@@ -215,14 +222,16 @@ class LmdbKeyspace:
         self._foreign_writes += 1
 
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
-        """Compare the pages behind the last answer with their checksums, if they can be wrong. Raises Corruption.
+        """Verify the checksums of the pages that the last read used, if they may be damaged. Raises Corruption.
 
-        They can if the disk was read for the answer, another program has written to the file, or the scrub is reading
-        pages into memory. All others were compared before, and the scrub does it again. See `read_between` for the
-        arguments.
+        They may be damaged if the read went to the disk, if another program has written to the file, or if the scrub is
+        reading pages into memory. Otherwise the pages were verified earlier, and the scrub will verify them again. See
+        `read_between` for the arguments.
         """
         self._notice_foreign_writes()
-        if self._sums is None:  # as for a backup, which may be read on a system without RUSAGE_THREAD
+        # A read-only file such as a backup has no page checksums. It may also be read on a system without
+        # RUSAGE_THREAD.
+        if self._sums is None:
             return
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
@@ -339,22 +348,22 @@ class LmdbKeyspace:
             self._sums.on_commit()
 
     def _begin_writing(self) -> None:
-        """LMDB may write to the file from now on.
+        """End the idle period, because LMDB may write to the file from now on.
 
-        As late as possible, because that hides the writes of other programs.
+        This is called as late as possible, because writes of other programs go unnoticed until the commit ends.
         """
         self._notice_foreign_writes()
         self._idle = None
 
     def stop_commits(self) -> None:
-        """For good, once a running one has ended: the file is about to be repaired, and this process to end."""
+        """Wait for a running commit and block all later ones. Call it before a repair after which the process exits."""
         self._committing.acquire(timeout=_STOP_SECONDS)
 
     @_reading
     def renew(self) -> None:
         self._transaction.abort()
-        # py-lmdb gives the new transaction the place of the old one in the reader table only if nothing refers to the
-        # old one. Other processes may have taken all other places.
+        # py-lmdb reuses the old transaction's slot in the reader table only if nothing refers to that transaction any
+        # more. The slot is needed, because other processes may have taken all others.
         self._cursors.clear()
         del self._get, self._transaction
         self._begin_read()
@@ -362,7 +371,7 @@ class LmdbKeyspace:
             self._trees = self._sums.trees
 
     def check(self, first_page: int, pages_max: int) -> int:
-        """Compare some pages with their checksums. Returns where to go on, 0 at the end of the file. Thread-safe.
+        """One step of the scrub: verify some pages. Returns the next page, or 0 at the end of the file. Thread-safe.
 
         Raises Corruption or DiskFailure.
         """
@@ -375,10 +384,11 @@ class LmdbKeyspace:
                     self._writes_before_round = self._foreign_writes
                     with self._committing:
                         sums.check_metas()
-                self._is_scrubbing = True  # it stays set after damage, because answers go on until the member stops
+                # The flag stays set if damage is found, because reads are still answered until the member stops.
+                self._is_scrubbing = True
                 if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
-                    # Not always damage: a commit may have replaced the page meanwhile, and the next one may have used
-                    # it.
+                    # A mismatch is not always damage: one commit may have freed the page meanwhile, and the next may
+                    # have reused it. So the check is repeated while commits are blocked.
                     with self._committing:
                         page = sums.damaged_page(sums.expected(first_page, pages_max), first_page)
                     if page is not None:
@@ -393,14 +403,15 @@ class LmdbKeyspace:
             return 0
 
     def copy(self, path: str) -> None:
-        """Raises Corruption, too: what was copied is compared with its checksums."""
+        """Like `Keyspace.copy`, but it also verifies the checksums of the copied pages, and can raise Corruption."""
         with self._copying:
             if self._closed:
                 raise OSError(errno.EBADF, "the store was closed before it could be copied", self.path)
             sums = self._sums
             with self._committing:
                 try:
-                    transaction = self._env.begin()  # keeps the pages of this state from being used again
+                    # This read transaction keeps LMDB from reusing the pages that are being copied.
+                    transaction = self._env.begin()
                 except lmdb.Error as error:
                     raise disk_error(error, path) from error
                 expected = sums.expected() if sums is not None else None
@@ -443,7 +454,7 @@ class LmdbKeyspace:
                 self._copy_file = None
 
     def take_path(self, path: str) -> None:
-        """The open file was renamed to that of another store, which loses its path. LMDB itself is not affected."""
+        """Note that the open file was renamed over another store's file. LMDB itself is not affected by the rename."""
         if _OPEN.get(os.path.abspath(self.path)) is self:
             del _OPEN[os.path.abspath(self.path)]
         replaced = _OPEN.get(os.path.abspath(path))
@@ -494,9 +505,9 @@ class LmdbKeyspace:
                 release_lock_file(self.path)
 
     def _open_tables(self, read_only: bool) -> list[Any]:
-        """Create the tables of a new store, all or none.
+        """Open the tables. For a new store, create all of them in one transaction.
 
-        In any other store they must exist: an empty one would hide data.
+        In an existing store a missing table is an error, because creating an empty one would hide the loss of data.
         """
         if read_only:
             return [self._env.open_db(name, create=False) for name in TABLE_NAMES]
@@ -505,15 +516,18 @@ class LmdbKeyspace:
             return [self._env.open_db(name, transaction, create=is_new) for name in TABLE_NAMES]
 
     def _has_data(self, transaction: Any) -> bool:
-        """Version 0.1.0 created the tables one by one, so a store without data may lack some."""
+        """Whether any table has records.
+
+        Version 0.1.0 created the tables one by one, so an empty store may lack some.
+        """
         names = _table_names(transaction)
         return any(transaction.stat(self._env.open_db(name, transaction, create=False))["entries"] for name in names)
 
     def _add_missing_pages(self) -> int:
         """Extend the file to the size that LMDB expects, and return by how many bytes.
 
-        LMDB leaves free pages at the end unwritten. If more pages than the free ones are missing, the file was cut.
-        Reading a missing page would end the process with SIGBUS, while a page of zeros is an error.
+        LMDB leaves free pages at the end unwritten. If more pages than the free ones are missing, the file was
+        truncated. Reading a missing page would end the process with SIGBUS, while a page of zeros is an error.
         """
         expected_bytes = (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
         missing_bytes = int(expected_bytes - os.path.getsize(self.path))
@@ -551,14 +565,14 @@ def _open_environment(path: str, file_format: Format, map_bytes: int, read_only:
 
 
 def _table_names(transaction: Any) -> list[bytes]:
-    """LMDB 1.0 stores each with a zero byte at its end."""
+    """The names of the tables, without the trailing zero byte that LMDB 1.0 stores."""
     return [name.removesuffix(b"\0") for name in transaction.cursor().iternext(values=False)]
 
 
 def _convert(path: str) -> None:
     """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records.
 
-    All releases open that.
+    All releases can open the format of LMDB 0.9.
 
     One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
     Unsupported, OSError, lmdb.Error.
@@ -569,8 +583,8 @@ def _convert(path: str) -> None:
     copy_path = path + ".tmp"
     Path(copy_path).unlink(missing_ok=True)
     try:
-        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other
-        # format.
+        # The map has twice the size of the source. The copy's pages are full, but a value that fitted into a leaf or a
+        # page in one format may not fit in the other.
         copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
         with (
             _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
@@ -583,7 +597,7 @@ def _convert(path: str) -> None:
                 table = source.open_db(name, reading, create=False)
                 if _copy_table(reading.cursor(table), target, name) != reading.stat(table)["entries"]:
                     raise damage(path, f"records of the table {name.decode()} are missing or out of order")
-        remove_lock_file(path)  # that of LMDB 1.0 has another format, too
+        remove_lock_file(path)  # The lock file of LMDB 1.0 has a different format, too.
         remove_sums(path)
         os.rename(copy_path, path)
     finally:
@@ -592,25 +606,29 @@ def _convert(path: str) -> None:
 
 
 def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
-    """Append the records of a cursor to a new table, durably. Returns how many it has then."""
+    """Append the records of a cursor to a new table, durably. Returns the number of records added."""
     table, records, count = target.open_db(name), cursor.iternext(), 0
     while True:
         piece: list[Item] = []
         size_bytes = 0
         for record in records:
             piece.append(record)
-            size_bytes += len(record[0]) + len(record[1]) + 200  # with its objects in memory
+            size_bytes += len(record[0]) + len(record[1]) + 200  # The 200 bytes stand for the record's Python objects.
             if size_bytes >= _CONVERTED_BYTES:
                 break
         if not piece:
             return count
         with target.begin(write=True) as writing:
-            _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
+            # With `append`, LMDB skips records that are out of order.
+            _, added = writing.cursor(table).putmulti(piece, append=True)
             count += added
 
 
 def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
-    """The items in the records of a cursor that was set to the first SHARED_KEY_BYTES of `start`."""
+    """The items of a cursor from `start` on, with the buckets of long keys unpacked.
+
+    The cursor must have been set to the first SHARED_KEY_BYTES of `start`.
+    """
     for record in records:
         if len(record[0]) < SHARED_KEY_BYTES:
             yield record
@@ -652,7 +670,7 @@ def open_keyspace(path: str) -> LmdbKeyspace | None:
 def check_whole(path: str, map_bytes: int) -> None:
     """Read a file that no process uses. Raises Corruption if a page is damaged.
 
-    LMDB ends the process that comes upon one, so another process reads the file.
+    LMDB can abort the process that reads a damaged page, so a child process reads the file.
     """
     code = f"import sys; from {__name__} import read_whole; read_whole(sys.argv[1], int(sys.argv[2]))"
     words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]  # -P: nothing from the working directory
@@ -662,7 +680,7 @@ def check_whole(path: str, map_bytes: int) -> None:
 
 
 def read_whole(path: str, map_bytes: int) -> None:
-    """For `check_whole`. Ends the process if a page is damaged."""
+    """Read all records, in the child process of `check_whole`. Ends the process if a page is damaged."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
         environment = _open_environment(path, format_of(path), map_bytes, read_only=True)
@@ -702,7 +720,7 @@ def disk_error(error: Exception, path: str) -> NoSpace | DiskFailure:
 
 
 def _what_is_missing(error: Exception, path: str) -> str:
-    """The resource that is used up for now. Empty: none is, the disk is broken."""
+    """A description of the resource that is temporarily exhausted. Empty if there is none: the disk has failed."""
     text = str(error)
     if isinstance(error, lmdb.MapFullError):
         return "it has reached map_bytes"

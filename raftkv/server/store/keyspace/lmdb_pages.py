@@ -2,11 +2,11 @@
 
 LMDB has no checksums, so page_sums.py keeps them, and must know what each commit has written. Pages are never changed
 in place: a commit writes the path from each changed leaf up to the root to free pages. So two successive states of a
-tree share whole subtrees, and what differs is found without looking at these.
+tree share whole subtrees, and their differences are found without reading the shared parts.
 
-The file begins with two meta pages, one for every other commit. They lead to the tree of free pages and to the main
-tree, whose records are the tables' names and trees. All leaves of a tree are at the same depth. Values that are too
-large for a leaf are in pages of their own.
+The file begins with two meta pages, which commits write alternately. They lead to the tree of free pages and to the
+main tree, whose records are the tables' names and trees. All leaves of a tree are at the same depth. Values that are
+too large for a leaf are in overflow pages.
 """
 
 import struct
@@ -16,7 +16,7 @@ from functools import partial
 from typing import Callable, Final, TypeAlias
 
 MAGIC: Final = 0xBEEFC0DE
-# LMDB takes that of the machine on which it makes a file.
+# LMDB uses the page size of the machine on which it creates a file.
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 
 # Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map,
@@ -25,23 +25,24 @@ _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
 META_BYTES: Final = _PAGE.size + _META.size
-# Size of the value, flags, size of the key; in a branch 48 bits are the child's number.
+# A node header: size of the value, flags, size of the key. In a branch page, the first 48 bits are the child's page
+# number.
 _NODE: Final = struct.Struct("<IHH")
 _POINTERS_END: Final = 12
-_CHILD: Final = struct.Struct("<I")  # 32 of its 48 bits: 16 TiB of pages
+_CHILD: Final = struct.Struct("<I")  # Only 32 of the child number's 48 bits are read, which covers 16 TiB of pages.
 _FLAGS_OFFSET: Final = 4
 _IN_PAGES_OF_ITS_OWN: Final = 0x01
 _IS_TREE: Final = 0x02
 _NO_PAGE: Final = 2**64 - 1
 
-ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # from the number of a page to the whole page
+ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # A function that returns the page with a given number.
 
 
 @dataclass(frozen=True, slots=True)
 class Tree:
     """A root page and the number of levels below it, itself included.
 
-    `large`: it may have values in pages of their own.
+    `large`: the tree may have values in overflow pages.
     """
 
     root: int = 0
@@ -58,14 +59,14 @@ class Meta:
     last_page: int
     free: Tree
     main: Tree
-    flags: tuple[int, int]  # of both trees; no commit changes them
+    flags: tuple[int, int]  # The flags of the free and the main tree. No commit changes them.
 
 
 Trees: TypeAlias = dict[bytes, Tree]
 
 
 def read_meta(page: bytes) -> Meta | None:
-    """None: this is no meta page."""
+    """Parse a meta page. Returns None if it is not one."""
     if len(page) < META_BYTES:
         return None
     magic, _, free, main, last_page, transaction = _META.unpack_from(page, _PAGE.size)
@@ -78,7 +79,7 @@ def read_meta(page: bytes) -> Meta | None:
 def all_trees(meta: Meta, read: ReadPage) -> Trees:
     """The trees of a state by name.
 
-    The two without a name in the file are called `free` and `main`, with a zero byte.
+    Two trees have no name in the file. Here they are called `free` and `main`, with a leading zero byte.
     """
     trees = {b"\0free": meta.free, b"\0main": meta.main}
     for number in _leaves(meta.main, read):
@@ -118,7 +119,8 @@ def _leaves(tree: Tree, read: ReadPage) -> set[int]:
 def changed_pages(old: Trees, new: Trees, read: ReadPage) -> tuple[set[int], set[int]]:
     """The pages that only the old state has, and those that only the new one has.
 
-    `read` must still give the pages of both. LMDB does not reuse those of the state before the last commit.
+    `read` must be able to read the pages of both states. That holds for the last two commits, because LMDB does not yet
+    reuse the pages of the older one.
     """
     gone: set[int] = set()
     added: set[int] = set()
@@ -128,7 +130,7 @@ def changed_pages(old: Trees, new: Trees, read: ReadPage) -> tuple[set[int], set
 
 
 def _compare(old: Tree, new: Tree, read: ReadPage, gone: set[int], added: set[int]) -> None:
-    """Level by level from the top.
+    """Compare two trees level by level from the top, and add the differing pages to `gone` and `added`.
 
     The levels are counted from the leaves, because a new root may be above the old one.
     """
@@ -156,14 +158,15 @@ def read_between(
 ) -> None:
     """Read the pages that LMDB needs for the keys from `start` to `end` (None: all that follow).
 
-    `beside`: how many more on both sides, which a cursor may have come upon. `values`: with those of large values.
+    `beside`: the number of neighbouring nodes to include on each side, because a cursor may have visited them.
+    `values`: whether to read the overflow pages of large values, too.
     """
     level = [tree.root] if tree.depth else []
     for height in range(tree.depth, 0, -1):
         below: list[int] = []
         for page in map(read, level):
             offsets = _offsets(page)
-            # A branch's first key is empty: what is smaller than the second one is below it.
+            # The first key of a branch page is empty. Its child holds all keys that are smaller than the second key.
             first = max(bisect_right(offsets, start, 1, key=partial(_key, page)) - 1 - beside, 0)
             last = len(offsets) if end is None else bisect_right(offsets, end, 1, key=partial(_key, page)) + beside
             if height > 1:
@@ -176,13 +179,14 @@ def read_between(
 
 
 def find_small_value(tree: Tree, key: bytes, read: ReadPage) -> bytes | None:
-    """The value of a key. None if there is none, or if it is in pages of its own."""
+    """The value of a key. None if the key is missing, or if its value is in overflow pages."""
     number = tree.root
     for height in range(tree.depth, 0, -1):
         page = read(number)
         offsets = _offsets(page)
         offset = offsets[bisect_right(offsets, key, 1, key=partial(_key, page)) - 1]
-        number, flags, key_bytes = _NODE.unpack_from(page, offset)  # that of a child, or in a leaf the value's size
+        # `number` is the child's page number in a branch page, and the size of the value in a leaf.
+        number, flags, key_bytes = _NODE.unpack_from(page, offset)
         if height == 1 and _key(page, offset) == key and not flags & _IN_PAGES_OF_ITS_OWN:
             start = offset + _NODE.size + key_bytes
             return bytes(page[start : start + number])

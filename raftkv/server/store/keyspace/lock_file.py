@@ -2,8 +2,8 @@
 
 LMDB writes to this file through a memory map, also in every commit. If the file system has no room for the page at that
 moment, the process is killed by SIGBUS. So the blocks are reserved before LMDB opens the file. File systems that write
-to a new place each time (btrfs, ZFS) or keep no blocks (tmpfs, overlay) need room even then. There the file is in
-/dev/shm, and a link leads to it.
+to a new place each time (btrfs, ZFS) or keep no blocks (tmpfs, overlay) need room even then. On those, the lock file is
+a symbolic link to a file in /dev/shm.
 """
 
 import errno
@@ -17,7 +17,7 @@ _MEMORY_DIRECTORY: Final = "/dev/shm"
 
 
 def prepare_lock_file(store_path: str) -> None:
-    """Call it before LMDB opens the store for writing. Raises OSError."""
+    """Create the lock file and reserve its space. Call it before LMDB opens the store for writing. Raises OSError."""
     path = store_path + LOCK_SUFFIX
     if not _rewrites_in_place(os.path.dirname(path) or ".") and _link_to_memory(path):
         return
@@ -29,10 +29,10 @@ def prepare_lock_file(store_path: str) -> None:
 
 
 def remove_lock_file(store_path: str) -> None:
-    """Delete the lock file: another store file has taken the place of the one that it belongs to.
+    """Delete the lock file, because the store file that it belongs to is replaced by another.
 
-    LMDB finds the newest state of a store through the lock file while another process has it open, and would read the
-    wrong one. Such a process keeps the deleted files, which belong together.
+    While another process has the old store open, LMDB takes the newest transaction from the lock file, and would read
+    the wrong state of the new store. That process keeps using the deleted store file and lock file, which match.
     """
     path = store_path + LOCK_SUFFIX
     _unlink(_target_of(path))
@@ -40,20 +40,21 @@ def remove_lock_file(store_path: str) -> None:
 
 
 def release_lock_file(store_path: str) -> None:
-    """After the store was closed: free the memory. A lock file on the disk stays."""
+    """Delete a lock file in /dev/shm after the store was closed, to free its memory. A lock file on disk stays."""
     if _target_of(store_path + LOCK_SUFFIX):
         remove_lock_file(store_path)
 
 
 def _rewrites_in_place(directory: str) -> bool:
-    """File systems on a block device of their own do; the others have the device number 0."""
+    """Whether the file system overwrites blocks in place. The other file systems have major device number 0."""
     return os.major(os.stat(directory).st_dev) != 0
 
 
 def _link_to_memory(path: str) -> bool:
-    """Returns False where there is no such memory."""
+    """Make `path` a link to a lock file in /dev/shm. Returns False if that is not possible."""
     if os.path.exists(_target_of(path)):
-        return True  # another process may have the store open: it must see this process's transactions
+        # The existing file is kept: another process may have the store open, and must see this process's transactions.
+        return True
     target = os.path.join(_MEMORY_DIRECTORY, f"raftkv-{secrets.token_hex(8)}{LOCK_SUFFIX}")
     try:
         file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -74,7 +75,7 @@ def _link_to_memory(path: str) -> bool:
 
 
 def _reserve(file: int) -> None:
-    """Writes zeros instead of reserving blocks only, because that needs no room later on any file system."""
+    """Allocate the lock file by writing zeros. Blocks that are only reserved can still need space when written."""
     size_bytes = os.fstat(file).st_size
     try:
         if size_bytes < _BYTES:
@@ -83,11 +84,11 @@ def _reserve(file: int) -> None:
     except OSError:
         if not size_bytes:
             raise
-        os.ftruncate(file, size_bytes)  # on a full disk, a file that was in use will do
+        os.ftruncate(file, size_bytes)  # The disk is full, but a lock file that was used before is good enough.
 
 
 def _target_of(path: str) -> str:
-    """Where the link leads; empty if there is none."""
+    """The target of the link if it is in /dev/shm, otherwise empty."""
     try:
         target = os.readlink(path)
     except OSError:

@@ -53,7 +53,7 @@ class _Table:
 class MemoryKeyspace:
     """An empty keyspace, or the one that `dump` has written to bytes."""
 
-    may_be_changed = False  # never looked at: nobody else has this memory
+    may_be_changed = False  # This flag is never read, because no other program can change this memory.
 
     def __init__(self, dumped: bytes | None = None) -> None:
         self._tables = [_Table() for _ in TABLE_NAMES]

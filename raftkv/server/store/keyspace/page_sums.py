@@ -1,21 +1,21 @@
 """Checksums of all pages of the store's file, because LMDB has none: a damaged page is noticed instead of served.
 
 They are in a file beside the store, `store.lmdb-sums`: a sequence of frames, one per commit, each with the two meta
-pages, the pages that the commit replaced, and the new ones with their checksums. The file is written again when it has
-grown.
+pages, the pages that the commit replaced, and the new ones with their checksums. The file is rewritten when it has
+grown large.
 
 When the store is opened, its meta pages say how it relates to the last frame:
 
-- They are the same: all pages must have their checksums.
+- They are the same: all pages must match their checksums.
 - One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before
-  are all still there and are checked. Those of that commit cannot be, so it is undone if it can be done again from the
-  log. Otherwise they get their checksums now.
+  are all still there and are checked. The new pages cannot be checked, so the commit is undone if the log can replay
+  it. Otherwise the new pages get their checksums now.
 - Neither is known: the file is another one, or was used by a version without checksums, or the frames are
   damaged. All pages get checksums now, with a warning.
 - Anything else is damage.
 
-A commit copies what it leaves unchanged in a page, so the pages that it replaced are checked as well: otherwise damage
-would get a good checksum.
+A commit copies the unchanged part of each page that it replaces. So the replaced pages are checked as well: otherwise
+copied damage would get a valid checksum.
 """
 
 import contextlib
@@ -52,25 +52,28 @@ log = logging.getLogger("raftkv.storage")
 
 SUMS_SUFFIX: Final = "-sums"
 PAGES_PER_STEP: Final = 256
-PAGES_PER_PIECE: Final = 64  # a tenth of a millisecond
+PAGES_PER_PIECE: Final = 64  # Computing this many checksums takes a tenth of a millisecond.
 
 _MAGIC: Final = b"\xf1Sum"
 # Magic, checksum, numbers of replaced and of new pages, both meta pages.
 _FRAME: Final = struct.Struct(f"<4sIII{META_BYTES}s{META_BYTES}s")
-_CHECKED_FROM: Final = 8  # the frame's checksum covers what follows it
-_TRANSACTION_BYTES: Final = 8  # at the end of a meta page
+_CHECKED_FROM: Final = 8  # A frame's checksum covers the bytes from this offset on.
+_TRANSACTION_BYTES: Final = 8  # The transaction number is the last field of a meta page.
 REWRITTEN_FROM_BYTES: Final = 256 * 1024
 _NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
 _PAGES_MAX: Final = 2**32
-_NOT_IN_USE: Final = 0  # a checksum of 0 is kept as 1
-_NOT_A_TREE: Final = (IndexError, OverflowError, ValueError, TypeError, struct.error)  # what damaged pages raise
+_NOT_IN_USE: Final = 0  # A real checksum of 0 is stored as 1, so that 0 can mark unused pages.
+# Parsing a damaged page raises one of these errors.
+_NOT_A_TREE: Final = (IndexError, OverflowError, ValueError, TypeError, struct.error)
 _UNCHECKED: Final = (
     "%s cannot be checked, and gets new checksums. The old ones are damaged, or are those of another file, or a "
     "version without checksums has used it. If the disk may have damaged it, too: " + REPLACE_MEMBER
 )
 
-FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]  # from a table's name and a key to a small value
-CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]  # of a commit, from the states before and after it
+# A function that returns the small value for a table name and a key.
+FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]
+# A function that says whether the log can replay a commit, given the states before and after it.
+CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]
 
 assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
 
@@ -87,13 +90,14 @@ class PageSums:
         self._flips_back = flips_back
         self.repaired_pages = 0
         self._path = path
-        self._lock = Lock()  # for the file with the checksums
+        self._lock = Lock()  # This lock guards the checksum file.
         self._saved_path: str | None = path + SUMS_SUFFIX
-        self._sums = array(_NUMBERS)  # by the number of the page
+        self._sums = array(_NUMBERS)  # The checksums, indexed by page number.
         self._metas = (b"", b"")
-        self._replaced: dict[int, int] = {}  # the checksums of what the last commit replaced: it may still be read
-        self.trees: Trees = {}  # of the last commit
-        self._log_bytes = 0  # of the file with the checksums; 0: it must be written again
+        # The checksums of the pages that the last commit replaced. A reader may still use those pages.
+        self._replaced: dict[int, int] = {}
+        self.trees: Trees = {}  # The trees of the last commit.
+        self._log_bytes = 0  # The size of the checksum file. 0 means that the file must be rewritten.
         self._map: mmap.mmap | None = None
         self._view = memoryview(b"")
         self.file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -101,7 +105,8 @@ class PageSums:
             self._page_bytes = self._find_page_bytes()
             self._open(can_redo)
             self._check_sizes()
-            os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)  # nothing gets into memory before it is compared
+            # Read-ahead is turned off, so that no page gets into memory without being verified.
+            os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)
         except BaseException:
             self.close()
             raise
@@ -146,9 +151,9 @@ class PageSums:
         return self._sums[first:] if count is None else self._sums[first : first + count]
 
     def damaged_page(self, expected: "array[int]", first: int = 0) -> int | None:
-        """The first page that does not have its checksum, beginning at `first`.
+        """The first page from `first` on that does not match its checksum in `expected`, or None.
 
-        Right only while no commit uses the pages of that state again.
+        The result is valid only as long as no commit has reused the pages of that state.
         """
         size = self._page_bytes
         for start in range(0, len(expected), PAGES_PER_STEP):
@@ -161,12 +166,16 @@ class PageSums:
     def check_between(
         self, trees: Trees, name: bytes, start: bytes, end: bytes | None, *, beside: int, values: bool
     ) -> None:
-        """Compare what a read of these trees has used. They are at most one commit old. Raises Corruption, OSError."""
+        """Verify the pages that a read of `trees` has used. Raises Corruption, OSError.
+
+        The trees must be at most one commit old.
+        """
 
         def read(number: int) -> bytes:
             data = self._read(number, 1)
-            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this
-            # order one of the two has the checksum. LMDB does not use the page again while it is read.
+            # A commit may replace the page at any moment. The commit fills `_replaced` before it clears the entry in
+            # `_sums`, so reading `_sums` first always finds the checksum. LMDB does not reuse the page while it is
+            # being read.
             if (crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
             return data
@@ -181,7 +190,7 @@ class PageSums:
     # Opening.
 
     def _find_page_bytes(self) -> int:
-        """LMDB takes the page size of the machine on which it made the file. Both meta pages have it."""
+        """The page size of the file, from its second meta page. LMDB uses that of the machine that created the file."""
         size = mmap.PAGESIZE
         for candidate in (size, *PAGE_SIZES):
             meta = read_meta(os.pread(self.file, META_BYTES, candidate))
@@ -190,9 +199,10 @@ class PageSums:
         return size
 
     def _check_sizes(self) -> None:
-        """LMDB maps the file by the page size and the last page, also of a meta page that had no copy.
+        """Check the page size and the last page number in both meta pages. Raises Corruption.
 
-        Wrong ones can end the process.
+        LMDB maps the file by these values, and wrong ones can crash the process. They need a check of their own,
+        because the checksum file may have no copy of a meta page.
         """
         for meta in filter(None, map(read_meta, self._metas)):
             if meta.page_bytes != self._page_bytes or meta.last_page >= _PAGES_MAX:
@@ -210,12 +220,13 @@ class PageSums:
             return
         repaired = self._repaired_pages()
         self._map_all()
-        # The commit after the last frame may have copied the damage of a repaired page into new pages, which have no
-        # checksums yet. So it is undone, and first: once the bit is back, nothing shows that it had flipped. The log
-        # still has its entries.
+        # The commit after the last frame may have copied a damaged page's content into new pages, which have no
+        # checksums yet. So that commit is undone; the log still has its entries. It is undone before the repair,
+        # because after the repair nothing shows that a bit had flipped.
         if metas != self._metas and (repaired or self._may_undo(metas, can_redo)):
             log.info("the last commit of %s has no checksums: its entries are applied again", self._path)
-            remove_lock_file(self._path)  # it has the number of that commit while another program keeps it open
+            # The lock file still names the undone commit if another program keeps it open.
+            remove_lock_file(self._path)
             for page, known in enumerate(self._metas):
                 self._write(known, page)
             metas = self._metas
@@ -227,9 +238,10 @@ class PageSums:
             self._follow(metas)
 
     def _check_next_commit(self, metas: tuple[bytes, bytes]) -> None:
-        """Its meta page has no copy yet. But no commit removes a table, and each has a root of its own.
+        """Check that the meta page of the commit after the last frame is plausible. Raises Corruption.
 
-        The root of an earlier commit would lead to outdated records.
+        The checksum file has no copy of that page. But no commit removes a table, and each commit writes a new root
+        page. The root of an earlier commit is listed as free, and would lead to outdated records.
         """
         old, new = self._newest(self._metas), self._newest(metas)
         if new.flags != old.flags:
@@ -241,7 +253,11 @@ class PageSums:
             raise damage(self._path, "its newest meta page does not lead to its tables")
 
     def _may_undo(self, metas: tuple[bytes, bytes], can_redo: CanRedo | None) -> bool:
-        """Not if the commit's frame is there but damaged: then it was finished, and may be older than the log."""
+        """Whether the last commit may be undone and replayed from the log.
+
+        It may not if its frame exists but is damaged. That commit was finished, so the log may no longer have its
+        entries.
+        """
         if can_redo is None or not self._log_bytes:
             return False
         with self._reading_trees():
@@ -252,7 +268,7 @@ class PageSums:
         return find_small_value(trees.get(table, Tree()), key, lambda number: self._read(number, 1))
 
     def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
-        """Whether neither meta page is that of the last frame. Raises Corruption if one of them was damaged."""
+        """Whether both meta pages differ from those in the last frame. Raises Corruption if one of them is damaged."""
         known = [_transaction(meta) for meta in self._metas]
         newest = int(known[1] > known[0])
         older = 1 - newest
@@ -260,7 +276,8 @@ class PageSums:
             if metas[older] == self._metas[older]:
                 raise damage(self._path, "its newest meta page was changed", newest * self._page_bytes)
             return True
-        # The older page may have been written by one more commit. That one cannot lead to the same trees.
+        # One more commit may have overwritten the older page. The page then has the next transaction number and
+        # different trees. Any other change is damage.
         is_next = _transaction(metas[older]) == known[newest] + 1
         is_same = metas[older][:-_TRANSACTION_BYTES] == self._metas[older][:-_TRANSACTION_BYTES]
         if metas[older] != self._metas[older] and (is_same or not is_next):
@@ -281,7 +298,7 @@ class PageSums:
         return repaired
 
     def _with_bits_flipped_back(self, metas: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
-        """The meta pages have no checksums, but copies."""
+        """Repair meta pages that differ by one bit from their copies in the last frame. They have no checksums."""
         for page, (found, known) in enumerate(zip(metas, self._metas, strict=True)):
             if (int.from_bytes(found) ^ int.from_bytes(known)).bit_count() == 1:
                 self._repair(known, page)
@@ -306,7 +323,7 @@ class PageSums:
         self._follow(metas)
 
     def _load(self) -> bool:
-        """Read the file with the checksums, up to the first frame that is not whole. Returns False if there is none."""
+        """Read the checksum file up to the first incomplete or damaged frame. Returns False if no frame is intact."""
         try:
             with open(self._path + SUMS_SUFFIX, "rb") as file:
                 data = file.read()
@@ -339,7 +356,8 @@ class PageSums:
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
-            self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
+            # This must happen before `_apply`: see `check_between`.
+            self._replaced = dict(zip(replaced, checksums, strict=True))
             sums = self._compute(numbers)
         self._apply(replaced, numbers, sums)
         self._metas, self.trees = metas, trees
@@ -348,7 +366,7 @@ class PageSums:
                 self._save(self._saved_path, replaced, numbers, sums)
 
     def _compute(self, numbers: "array[int]") -> "array[int]":
-        """The checksums of some pages, in pieces: the event loop waits for the interpreter lock meanwhile."""
+        """The checksums of some pages. They are computed in pieces, so that the event loop gets the GIL in between."""
         size, view, sums = self._page_bytes, self._view, array(_NUMBERS)
         if numbers and (numbers[-1] + 1) * size > len(view):
             raise IndexError(f"page {numbers[-1]} is behind the end of the file")
@@ -421,7 +439,7 @@ class PageSums:
         return os.pread(self.file, count * self._page_bytes, first * self._page_bytes)
 
     def _page(self, number: int) -> memoryview:
-        """A page through the map, as LMDB reads it. Raises IndexError for one behind the end of the file."""
+        """A page, read through the memory map as LMDB does. Raises IndexError if it is past the end of the file."""
         start = number * self._page_bytes
         if start + self._page_bytes > len(self._view):
             raise IndexError(f"page {number} is behind the end of the file")
@@ -431,27 +449,28 @@ class PageSums:
         if os.fstat(self.file).st_size > len(self._view):
             self._unmap()
             self._map = mmap.mmap(self.file, 0, prot=mmap.PROT_READ)
-            self._map.madvise(mmap.MADV_RANDOM)  # as above
+            self._map.madvise(mmap.MADV_RANDOM)  # Read-ahead is turned off here too, as in `__init__`.
             self._view = memoryview(self._map)
 
     def _unmap(self) -> None:
         self._view.release()
         self._view = memoryview(b"")
         if self._map is not None:
-            # The traceback of an error about a damaged page may still hold views. Then the map ends with the last one.
+            # The traceback of an error about a damaged page may still hold views of the map. The map is then closed
+            # when the last view is freed.
             with contextlib.suppress(BufferError):
                 self._map.close()
             self._map = None
 
 
 def _transaction(meta_page: bytes) -> int:
-    """The number of the commit that wrote a meta page; -1 if it is none."""
+    """The number of the commit that wrote a meta page; -1 if the bytes are not a meta page."""
     meta = read_meta(meta_page)
     return -1 if meta is None else meta.transaction
 
 
 def remove_sums(store_path: str) -> None:
-    """Before another file takes the place of a closed store: it gets checksums of its own."""
+    """Delete the checksum file. Call it before another file replaces a closed store: that file gets new checksums."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(store_path + SUMS_SUFFIX)
 
