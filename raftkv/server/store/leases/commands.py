@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 _DRAW: Final = struct.Struct(">QI")
 _EFFECT: Final = struct.Struct(">cqQ")
 _INT64_MAX: Final = 2**63 - 1
-# Unlike those of a range, each key of a lease may be on another page, which has to be read from the disk and checked.
+# A step deletes fewer keys of a lease than of a range. Each key of a lease may be on a different page, which has to be
+# read from disk and verified.
 _KEYS_PER_STEP_MAX: Final = 32
 
 
@@ -87,7 +88,7 @@ def expire(state: "State", command: Command) -> Steps[Answer]:
                 raise InvalidRequest("EXPIRE_LEASES must list lease ids")
         for lease_id in lease_ids:
             if keys_left <= 0:
-                break  # the leader lists the remaining leases again
+                break  # The leader proposes the remaining leases again.
             if lease_id in state.mvcc.leases:
                 keys_left -= 1 + (yield from _end(state, lease_id))
                 expired += 1
@@ -128,7 +129,8 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
     for start in range(0, count, step_keys):
         if start:
             yield
-        keys = list(islice(lease.keys, step_keys))  # deleting them takes them off the lease
+        # Deleting a key detaches it from the lease, so each step takes the first keys that are left.
+        keys = list(islice(lease.keys, step_keys))
         records = [mvcc.get(key) for key in keys]
         assert None not in records, "an attached key exists"
         mvcc.delete(cast(list[bytes], records))

@@ -26,15 +26,16 @@ _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
-GRANTED_OR_ENDED_MAX: Final = 1_000_000  # then they are dropped: a store that only replays a log has no lessor
-LOST_KEYS_MAX: Final = 100_000  # the last ones are kept
+# The list `granted_or_ended` is cleared at this length. A store that only replays a log has no Lessor that drains it.
+GRANTED_OR_ENDED_MAX: Final = 1_000_000
+LOST_KEYS_MAX: Final = 100_000  # Only this many of the newest lost keys are kept.
 
 
 class Lease:
     """One lease.
 
     `keys`: the attached keys. `remaining_ms`: the time that a new leader grants it, from the start of its leadership.
-    `user`: who was granted it, or "". Unless it `stores_user`, a member forgets that when it restarts.
+    `user`: the user it was granted to, or "". The user survives a restart only if `stores_user` is set.
     `is_restored`: it was granted before a restore or a recovery, which may have lost some of its keys.
     """
 
@@ -51,7 +52,7 @@ class Lease:
         self.is_restored = False
 
     def record(self) -> tuple[Any, ...]:
-        """What is stored of it."""
+        """The fields that are stored in the table LEASES."""
         if self.is_restored:
             # Version 0.4.0 reads the fourth item as `stores_user`, which is true for every lease that it loads.
             return self.ttl_ms, self.remaining_ms, self.user, True
@@ -84,7 +85,7 @@ class LeaseChanges(NamedTuple):
 class Leases:
     """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
 
-    `lost_keys`: the keys that were deleted with their leases, each with the user of its lease, for the upkeep of jobs.
+    `lost_keys`: the keys that were deleted with their leases, each with the user of its lease, read by job upkeep.
     """
 
     __slots__ = (
@@ -146,9 +147,9 @@ class Leases:
         return granted_or_ended
 
     def take_over(self, other: "Leases") -> None:
-        """Replace another store's leases with the same state.
+        """Take over from the Leases of another store with the same state.
 
-        The Lessor receives what it has not taken yet, and the upkeep of jobs the lost keys.
+        The changes that the Lessor has not read yet move here, and so do the lost keys that job upkeep has not read.
         """
         self.granted_or_ended = other.granted_or_ended
         self.lost_keys = other.lost_keys
@@ -201,8 +202,8 @@ class Leases:
         self._note_attachment(_ID.pack(lease_id) + key, False)
 
     def _note_attachment(self, name: bytes, attached: bool) -> None:
-        # Attaching and detaching alternate, so a second change restores what the last commit has. Most keys of locks
-        # and claims end that soon, and then cost the commit nothing.
+        # Attach and detach alternate, so a second change since the last commit cancels the first. Most keys of locks
+        # and job claims are that short-lived, and add nothing to the commit.
         if self._attachments_changed.pop(name, None) is None:
             self._attachments_changed[name] = attached
 
