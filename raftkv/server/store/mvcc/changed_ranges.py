@@ -1,6 +1,6 @@
-"""RANGE for the keys of a long range that were written since a revision. Answered from the history if that is shorter.
+"""RANGE with `min_mod` over a large range. It is answered from the history if that is shorter than the range.
 
-Only for reads outside of the log that do not ask for the count. Their keys are those that ranges.py gives.
+This is used only for reads outside the log that do not ask for the count. It returns the same keys as ranges.py.
 """
 
 from typing import Any, Final, Sequence
@@ -17,22 +17,23 @@ from raftkv.server.store.mvcc.ranges import (
 )
 from raftkv.server.store.mvcc.records import key_of, revision_of
 
-CHANGED_KEYS_MAX: Final = 50_000  # they are sorted in one step
+CHANGED_KEYS_MAX: Final = 50_000  # The changed keys are sorted in one step, so their number is limited.
 
 
 class ChangedCursor(RangeCursor):
     """A range with `min_mod`.
 
-    It is not known whether the history since then or the range is shorter. So it reads both in turn, and the one that
-    ends first gives the answer.
+    It is not known in advance which is shorter: the range, or the history since `min_mod`. So the cursor reads both
+    alternately, and the one that ends first gives the answer.
     """
 
     def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, at: Revision | None) -> None:
         super().__init__(mvcc, command, reply_bytes_max, at=at)
         self._since: Revision = command[8]
-        self._event: bytes | None = position_of(self._since)  # the next one to read; None: the history is not used
+        # The position of the next event to read. None: the history is not read any further.
+        self._event: bytes | None = position_of(self._since)
         self._changed: set[bytes] = set()
-        self._left: list[bytes] | None = None  # the changed keys that were not read yet, the next one last
+        self._left: list[bytes] | None = None  # The changed keys that are still to be read, in descending order.
         self._is_turn_of_history = False
 
     def _walk(self) -> None:
@@ -50,7 +51,8 @@ class ChangedCursor(RangeCursor):
         if self._since < self._mvcc.compact_revision or len(self._changed) > CHANGED_KEYS_MAX:
             self._event, self._changed = None, set()
             return
-        # Only a put can bring a key into the answer. The end of one lease may have deleted more than CHANGED_KEYS_MAX.
+        # Only a put can add a key to the answer. Deletes are skipped, because the end of a single lease can delete more
+        # than CHANGED_KEYS_MAX keys.
         puts, self._event = read_puts(self._mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
         start, end = self._next, self._end
         self._changed.update(key for key in map(key_of, puts) if start <= key and (end is None or key < end))

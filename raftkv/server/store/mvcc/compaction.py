@@ -39,19 +39,20 @@ class Compaction:
 
     def __init__(self, keyspace: Keyspace, wanted: Revision) -> None:
         self.done = load_compacted(keyspace)
-        self.steps = 0  # shows the leader that this member makes progress
+        self.steps = 0  # This counter shows the leader that this member makes progress.
         self._keyspace = keyspace
         self._wanted = wanted
         self._phase = _IDLE
         self._past = TableChange(PAST, [], [])
         self._buffer = TableChange(LOG, [], [])
         self._buffer_bytes = 0
-        self._removed: set[bytes] = set()  # positions in LOG
-        # The same positions, sorted per step and merged while pages are rewritten: sorting 50,000 at once took 25 ms.
+        self._removed: set[bytes] = set()  # The positions in LOG of the events to remove.
+        # The same positions are sorted in pieces, one per step, and merged while pages are rewritten. Sorting 50,000 at
+        # once took 25 ms.
         self._unsorted: list[bytes] = []
         self._pieces: list[list[bytes]] = []
         self._order: Iterator[bytes] = iter(())
-        self._position: bytes | None = None  # the next one to remove from its page
+        self._position: bytes | None = None  # The position of the next event to remove from its page.
         self._start_when_wanted()
 
     def on_durable(self, compact_revision: Revision) -> None:
@@ -115,7 +116,8 @@ class Compaction:
         self._phase, self._at_end = _WALKING, False
         self._resume: bytes | None = b"\0"
         self._encoded = self._key = b""
-        # The previous record, if its last pointer is undecided: item, head of its value, other pointers, last pointer.
+        # The previous record, while it is not known whether its last pointer is needed. The fields are the item, the
+        # part of its value before the pointers, the other kept pointers, and the last pointer.
         self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
 
     # PAST: find superseded versions.
@@ -132,7 +134,8 @@ class Compaction:
         self._resume = window.resume
         self._at_end = self._resume is None
         if self._resume is None or self._resume[:-POSITION_BYTES] != self._encoded:
-            self._end_key()  # before the next commit, which may change HEAD and add records before this position
+            # The key is finished now, because the next commit may change HEAD and add records before this position.
+            self._end_key()
         if self._unsorted:
             self._pieces.append(sorted(self._unsorted))
             self._unsorted = []
@@ -167,7 +170,7 @@ class Compaction:
     def _decide_last_pointer(self, *, superseded: bool) -> None:
         """Decide whether to keep the last pointer of the previous record.
 
-        A tombstone is not needed without older versions.
+        A tombstone is dropped, because it is not needed once the older versions are gone.
         """
         if self._undecided is None:
             return
@@ -196,7 +199,7 @@ class Compaction:
         if not kept:
             deletes.append(name)
             return
-        # A record is found by its oldest pointer.
+        # The key of a record ends with the position of its oldest pointer, so the key may change.
         new_name = name[:-POSITION_BYTES] + kept[0][:POSITION_BYTES]
         if new_name != name:
             deletes.append(name)
@@ -210,7 +213,7 @@ class Compaction:
             if self._position is None:
                 self._phase = _ENDING
                 self._removed.clear()
-                self._buffer_bytes += 1  # removing the pointers and storing the progress are changes too
+                self._buffer_bytes += 1  # This forces a commit, which removes the pointers and stores the progress.
                 return
             pages_bytes += self._rewrite_page(self._position)
             if pages_bytes >= PAGES_BYTES_PER_STEP or self._buffer_bytes >= CHANGES_BYTES_MAX:
@@ -225,7 +228,7 @@ class Compaction:
         next_position: bytes | None = position
         page = self._keyspace.floor(LOG, position)
         if page is None:
-            self._position = next(order, None)  # the page was removed before a crash, but not the pointers
+            self._position = next(order, None)  # The page was removed before a crash, but its pointers were not.
             return 0
         name, data = page
         events = unpack_page(data)

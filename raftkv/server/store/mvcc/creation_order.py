@@ -1,9 +1,9 @@
 """The keys of some ranges in the order of their creation, for locks, elections and other queues of keys.
 
 A waiter asks for the key created right before its own, and an observer for the oldest one (etcd's WithLastCreate and
-WithFirstCreate). Without this, each of a thousand waiters would have all others read and sorted, on every member if it
-asks in a transaction. A range is added when somebody asks for its order; from then on created and deleted keys change
-it. This is a cache in the memory of one member: nothing replicated depends on it.
+WithFirstCreate). Without this index, each such request would read and sort the keys of all waiters. Inside a
+transaction, every member would do so. A range is indexed when a request first asks for its order, and is then updated
+as keys are created and deleted. This is a cache in the memory of one member: nothing replicated depends on it.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -15,7 +15,8 @@ from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.queue_entries import may_be_entry
 
 RANGES_MAX = 1_024
-KEYS_MAX = 1_000_000  # of all ranges but the longest; over a limit, the range that was added first is forgotten
+# The limit on the keys of all ranges except the longest. Above this limit or RANGES_MAX, the oldest range is evicted.
+KEYS_MAX = 1_000_000
 
 _BLOCKS_FREED_PER_STEP: Final = 8
 _REVISION_BYTES: Final = 8
@@ -23,7 +24,7 @@ _AFTER_ALL: Final = b"\xff"
 
 
 def _position(revision: Revision, key: bytes = b"") -> bytes:
-    """Sorts by revision, and then by key. The bound of a request can be negative, which is before all."""
+    """A sort key: by revision, then by key. A negative revision, which a request may give as a bound, sorts first."""
     return max(revision, 0).to_bytes(_REVISION_BYTES) + key
 
 
@@ -59,10 +60,10 @@ class OrderedRange:
 
 
 class CreationOrder:
-    """The ranges of one store. They do not overlap: a new one replaces those that it touches.
+    """The indexed ranges of one store. They do not overlap: a new range replaces those that it overlaps.
 
-    `entries_only`: a range is that of a lock, and keeps only the keys that may be entries of its queue. An entry stays
-    until its key is deleted.
+    With `entries_only`, each range is the prefix of a lock, and holds only the keys that can be entries of the lock's
+    queue. An entry stays until its key is deleted.
     """
 
     __slots__ = ("_entries_only", "_forgotten", "_keys", "_ranges", "_starts")
@@ -72,7 +73,9 @@ class CreationOrder:
         self._starts: list[bytes] = []
         self._ranges: dict[bytes, OrderedRange] = {}  # by start, in the order in which they were added
         self._keys = 0
-        self._forgotten: list[list[bytes]] = []  # freeing a million keys at once would block the event loop
+        # Blocks of evicted ranges. They are freed in steps, because freeing a million keys at once would block the
+        # event loop.
+        self._forgotten: list[list[bytes]] = []
 
     def ranges(self) -> list[OrderedRange]:
         return list(self._ranges.values())
@@ -94,7 +97,11 @@ class CreationOrder:
         return added
 
     def _make_room(self) -> None:
-        """The longest range stays. Otherwise each new range would make a queue with a million jobs be read again."""
+        """Evict the oldest ranges until there is room for a new one.
+
+        The longest range is never evicted. Otherwise each new range could force a queue of a million jobs to be read
+        again.
+        """
         if len(self._ranges) < RANGES_MAX and self._keys < KEYS_MAX:
             return
         longest = max(self._ranges.values(), key=len)
@@ -104,7 +111,7 @@ class CreationOrder:
             self._remove(ordered)
 
     def add(self, ordered: OrderedRange, key: bytes, revision: Revision, lease: int) -> None:
-        """Add a key of a range that was created at this revision, unless the range has it."""
+        """Add a key with its create revision to a range, unless the range has it already."""
         if not self._entries_only or may_be_entry(key[ordered.start.rfind(b"/") + 1 :], lease):
             self._keys -= len(ordered)
             ordered.positions.add(_position(revision, key))
@@ -123,7 +130,7 @@ class CreationOrder:
             self._keys += len(ordered)
 
     def _range_of(self, key: bytes) -> OrderedRange | None:
-        """The range that has to know this key."""
+        """The range that contains this key, if it has already been indexed up to the key."""
         position = bisect_right(self._starts, key) - 1
         if position < 0:
             return None

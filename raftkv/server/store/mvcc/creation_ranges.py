@@ -1,7 +1,7 @@
 """RANGE for the first keys of a long queue: sorted by creation, with a limit. Answered from creation_order.py.
 
-The answer is the one that ranges.py gives, because members of several versions answer the ranges in their log alike.
-Only ENTRIES_ONLY changes it, which is never in the log.
+The answer must equal that of ranges.py, because members of different versions must answer a range in the log alike.
+Only the flag ENTRIES_ONLY changes the answer, and that flag is never in the log.
 """
 
 from itertools import islice
@@ -26,7 +26,7 @@ from raftkv.wire.commands import (
 )
 
 LIMIT_MAX: Final = 1_000
-SHORT_KEYS: Final = 64  # ranges with up to so many keys are read and sorted
+SHORT_KEYS: Final = 64  # A range with at most this many keys is simply read and sorted.
 
 
 def open_range(
@@ -43,7 +43,7 @@ def open_range(
 
 
 class CreationCursor:
-    """One such range in progress, used as a RangeCursor. It answers at the revision at which it is complete."""
+    """A range in creation order, with the interface of RangeCursor. It answers at the revision at which it ends."""
 
     def __init__(
         self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, live: bool, at: Revision | None
@@ -72,12 +72,15 @@ class CreationCursor:
             return self._plain.step()
         _, flags, key, range_end, limit, _, order, _, _, _, oldest, newest = self._command
         ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end), bool(flags & ENTRIES_ONLY))
-        is_replaced = self._ordered not in (None, ordered)  # by a range that overlaps: they would do so for ever
+        # An overlapping range has evicted this one. The cursor then falls back to a plain read, because two cursors
+        # could evict each other's ranges forever.
+        is_replaced = self._ordered not in (None, ordered)
         self._ordered = ordered
-        # The order is completed even if it comes too late for this request: the next one then reads nothing.
+        # The index is completed even if this request can no longer use it, so that the next request need not scan.
         if ordered.resume is not None and not is_replaced:
             return False
-        if is_replaced or (self._at is not None and self._at != self._mvcc.revision):  # the order is that of now
+        # The index describes only the current revision, so an older revision also needs a plain read.
+        if is_replaced or (self._at is not None and self._at != self._mvcc.revision):
             self._read_plainly()
             return False
         keys = (ordered.descending if order == SORT_DESCEND else ordered.ascending)(oldest, newest)

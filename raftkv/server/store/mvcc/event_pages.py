@@ -38,7 +38,7 @@ def unpack_page(page: bytes) -> list[bytes]:
 
 
 def puts_of_page(page: bytes) -> list[bytes]:
-    """The events of a page that are puts. A page of deletes is passed several times faster than by `unpack_page`."""
+    """The put events of a page. For a page of deletes, this is several times faster than `unpack_page`."""
     (count,) = _U32.unpack_from(page)
     offsets: list[int] = [*struct.unpack_from(f">{count}I", page, _U32.size), len(page)]
     return [page[offsets[n] : offsets[n + 1]] for n in range(count) if page[offsets[n] + POSITION_BYTES] == PUT_EVENT]

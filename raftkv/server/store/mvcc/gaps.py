@@ -1,13 +1,13 @@
 """Ranges that are known to have no key, so that a scan does not walk over the same deleted keys again.
 
-A deleted key stays in the way of scans until the store commits. At the beginning of a busy queue there are thousands of
-them, and each worker would pass all. A scan notes the gap that it has crossed; a created key ends it. This is a cache
-in the memory of one member: nothing replicated depends on it.
+Scans must skip a deleted key until the store commits. The head of a busy queue has thousands of them, and every
+worker's scan would skip them all. So a scan records the gap that it has crossed. Creating a key in a gap shortens it.
+This is a cache in the memory of one member: nothing replicated depends on it.
 """
 
 from bisect import bisect_left, bisect_right
 
-BOUNDS_MAX = 4_096  # over it, everything is forgotten
+BOUNDS_MAX = 4_096  # At this many bounds, all gaps are dropped.
 
 
 class Gaps:
@@ -16,7 +16,8 @@ class Gaps:
     __slots__ = ("_bounds",)
 
     def __init__(self) -> None:
-        self._bounds: list[bytes] = []  # ascending: start, end, start, ... So a key is in a gap if its position is odd
+        # The bounds ascend: start, end, start, end, ... So a key is in a gap if its bisection index is odd.
+        self._bounds: list[bytes] = []
 
     def skip(self, key: bytes) -> bytes:
         """The first key from this one on that may exist."""
@@ -24,7 +25,7 @@ class Gaps:
         return self._bounds[position] if position % 2 else key
 
     def add(self, start: bytes, end: bytes) -> None:
-        """There is no key in [start, end)."""
+        """Record that there is no key in [start, end)."""
         assert start < end, "a gap is not empty"
         if len(self._bounds) >= BOUNDS_MAX:
             self._bounds.clear()
@@ -32,7 +33,7 @@ class Gaps:
         self._bounds[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
 
     def created(self, key: bytes) -> None:
-        """The gap with this key, if there is one, ends at it now."""
+        """Note that a key was created. If it is inside a gap, that gap now ends at the key."""
         position = bisect_right(self._bounds, key)
         if position % 2 and self._bounds[position - 1] == key:
             del self._bounds[position - 1 : position + 1]

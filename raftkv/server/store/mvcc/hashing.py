@@ -39,12 +39,14 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-PIECE_KEYS_READ: Final = 96  # at a time: about a piece of jobs. What is read beyond a piece is wasted
-# What may have been written after the revision of a piece, if keys were deleted: reading it takes some ten
-# milliseconds.
+# Keys are read this many at a time, which is about one piece of job records. Keys read beyond the piece are wasted.
+PIECE_KEYS_READ: Final = 96
+# The limits on the events after a piece's revision, which must be read if keys were deleted since. Reading this much
+# takes tens of milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
 LATER_BYTES_MAX: Final = 32 * 1024 * 1024
-_KEYS, _EVENTS = b"k", b"e"  # the first byte of a place
+# A place is where a piece starts: one of these bytes, followed by a key or by the position of an event.
+_KEYS, _EVENTS = b"k", b"e"
 FIRST_KEYS: Final = b""
 FIRST_EVENTS: Final = _EVENTS + position_of(0)
 _KEY_VALUE: Final = struct.Struct(">QQQqI")
@@ -105,12 +107,14 @@ class ContentHash:
 
 
 def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
-    """The checksum of the piece that begins at a place, and the place of the next one. Both are equal for equal data.
+    """The checksum of the piece that starts at `place`, and the place of the next piece.
 
-    The pieces from FIRST_KEYS on have the keys at the revision, those from FIRST_EVENTS on the events up to it. The
-    last piece of each kind leads to the first of the other. Members of different versions compare both results, so
-    neither may change. Raises Compacted (`after_compaction` has the next place), FutureRevision, and Overloaded (a
-    newer revision is quicker).
+    The pieces from FIRST_KEYS on cover the keys at the revision. Those from FIRST_EVENTS on cover the events up to it.
+    The last piece of each kind is followed by the first of the other kind. Equal data gives equal results. Members of
+    different versions compare both results, so their computation must never change.
+
+    Raises Compacted (`after_compaction` gives the next place), FutureRevision, or Overloaded (retry with a newer
+    revision).
     """
     check_revision(mvcc, revision)
     kind, start = place[:1] or _KEYS, place[1:]
@@ -140,8 +144,8 @@ def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes
 def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
     """The keys that a scan at the revision would miss, in order. Raises Overloaded.
 
-    A range looks for them among all keys that have a history, which can be millions. The revision of a piece is only a
-    fraction of a second old, so the events since then are fewer.
+    A RANGE searches for them among all keys that have a history, which can be millions. The revision of a piece is only
+    a fraction of a second old, so the events since then are fewer.
     """
     if mvcc.is_recent(revision):
         return []
@@ -152,24 +156,24 @@ def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
 
 
 def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
-    """Pass the keys at a place that were created after a revision.
+    """Skip the keys from `place` on that were created after `created_after`.
 
-    Returns the place behind them, and whether more follow.
-
-    One call takes a few milliseconds. Raises Compacted, FutureRevision.
+    Returns the place after them, and whether more such keys may follow. One call takes a few milliseconds. Raises
+    Compacted, FutureRevision.
     """
     check_revision(mvcc, revision)
-    # A key that was deleted meanwhile is no reason to stay, so none is looked for.
+    # Keys that were deleted after `revision` may be skipped too, so the scan does not search for them.
     records, following = mvcc.scan(place[1:] or b"\0", None, revision, HEAD_ITEMS_PER_STEP, ())
     new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
     if following is not None and len(new) == len(records):
         return _KEYS + following, True
-    # Not the place of the next old key: the piece is to show whether this member lacks one in between.
+    # The place is right after the last new key, not at the next old key. So the next piece also shows whether this
+    # member lacks a key in between.
     return _KEYS + key_of(new[-1]) + b"\0" if new else place, False
 
 
 def after_compaction(place: bytes, compact_revision: Revision) -> bytes:
-    """Where to go on when a piece was compacted."""
+    """The place at which to continue after `hash_piece` has raised Compacted."""
     return place if place[:1] != _EVENTS else max(place, _EVENTS + position_of(compact_revision + 1))
 
 

@@ -14,7 +14,7 @@ from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.records import POSITION, POSITION_BYTES, PUT_EVENT, revision_of
 
 _PAGES_PER_READ: Final = 4
-_PASSED_PER_PUT: Final = 8  # so many events in memory are passed in the time in which a caller handles one put
+_PASSED_PER_PUT: Final = 8  # Skipping this many events in memory takes as long as a caller needs for one put.
 _unpack_position = POSITION.unpack_from
 
 
@@ -26,9 +26,8 @@ def position_of(revision: Revision, sub: int = 0) -> bytes:
 def read_events(mvcc: Mvcc, position: bytes, events_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
     """Events from `position` on, at least one if there is any, and the position to continue at.
 
-    None when there are no more.
-
-    The returned position is inside a revision only if that revision may have more events.
+    That position is None if there are no more events. It is inside a revision only if that revision may have more
+    events.
     """
     assert events_max > 0 and not mvcc.sub, "no command is in progress"
     revision, sub = _unpack_position(position)
@@ -55,7 +54,7 @@ def read_events(mvcc: Mvcc, position: bytes, events_max: int, bytes_max: int) ->
 
 
 def read_puts(mvcc: Mvcc, position: bytes, puts_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
-    """As `read_events`, but it passes deletes quickly and leaves them out, so a call may return no event.
+    """Like `read_events`, but deletes are skipped quickly, so a call may return no event.
 
     The limits are approximate.
     """
@@ -101,7 +100,7 @@ def _read_pages(
 ) -> tuple[list[bytes], Revision, int]:
     """Events from the keyspace, and the revision and sub to continue at.
 
-    After its last event, that is the start of the overlays.
+    After the last event in the keyspace, reading continues at the first revision of the overlays.
     """
     keyspace = mvcc.keyspace
     position = POSITION.pack(revision, sub)

@@ -1,7 +1,7 @@
 """How many bytes a compaction at a revision would free: the versions that were superseded up to it, and tombstones.
 
-Apply counts them from the moment the store is opened. For the revisions before, some are read and stand for their
-neighbours. The figures are local to a member and are not stored; apply decides nothing by them.
+Apply counts them from the moment the store is opened. The size of earlier history is estimated from a sample of its
+revisions. The figures are local to a member and are not stored. No decision of apply depends on them.
 """
 
 from bisect import bisect_left, bisect_right
@@ -14,9 +14,9 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, revision_of
 
 MARK_BYTES_MIN: Final = 1024
-MARKS_PER_HISTORY: Final = 128  # a new mark is set when history has grown by this fraction
+MARKS_PER_HISTORY: Final = 128  # A new mark is set when the history has grown by 1/128 of its size.
 SAMPLES_MAX = 1024
-SAMPLE_EVENTS_MAX: Final = 128  # of one revision
+SAMPLE_EVENTS_MAX: Final = 128  # At most this many events are read from one sampled revision.
 EVENTS_PER_STEP: Final = 32
 BYTES_PER_STEP: Final = 1024 * 1024
 
@@ -42,7 +42,7 @@ class HistorySizes:
         return max(self._mvcc.compact_revision, 1)
 
     def mark(self) -> None:
-        """Note the present size. Call it after an entry with which the history has reached `next_mark_bytes`."""
+        """Record the current size as a mark. Call it after an entry that has grown the history to `next_mark_bytes`."""
         added_bytes = self._mvcc.history_bytes_added
         self._marks.append((self._mvcc.revision, added_bytes))
         del self._marks[: self._oldest_mark()]

@@ -1,14 +1,14 @@
 """How many keys a large range has, without walking it each time.
 
 The key space is divided into blocks. The number of keys in a block is unknown until a count needs it; from then on each
-created or deleted key changes it. Every bound that was asked for starts a block, so a repeated count only adds up
+created or deleted key changes it. Each bound of a counted range starts a block, so a repeated count only adds up
 numbers. This is a cache in the memory of one member: nothing replicated depends on it.
 """
 
 from bisect import bisect_left, bisect_right
 from typing import Callable, TypeAlias
 
-BOUNDS_MAX = 16_384  # of ranges that were counted; over it, everything is forgotten
+BOUNDS_MAX = 16_384  # Above this many bounds of counted ranges, all counts are dropped.
 
 # Counts keys from a start up to an end, and returns where to continue (None: at the end).
 ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]
@@ -32,7 +32,7 @@ class KeyCounts:
             self._counts[block] = count + by
 
     def count(self, start: bytes, end: bytes | None, scan_keys: ScanKeys) -> int | None:
-        """The number of keys in a range that is not empty. None: one more block is known now, so call it again."""
+        """The number of keys in [start, end), where start < end. None: one more block was counted, so call it again."""
         if self._bounds > BOUNDS_MAX:
             self._bounds, self._starts, self._counts = 0, [b"\0"], [None]
         first = self._begin_block(start)
@@ -49,7 +49,7 @@ class KeyCounts:
         return None
 
     def _begin_block(self, key: bytes) -> int:
-        """The number of the block that starts at a key. The block that held the key is divided."""
+        """The number of the block that starts at `key`. If there is none, the block that contains the key is split."""
         block = bisect_left(self._starts, key)
         if block == len(self._starts) or self._starts[block] != key:
             self._starts.insert(block, key)

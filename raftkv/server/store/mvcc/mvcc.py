@@ -37,9 +37,11 @@ from raftkv.server.store.stats import StoreStats
 from raftkv.server.store.steps import KEYS_PER_STEP
 from raftkv.wire.commands import Command
 
-_SLICE_BYTES_MAX = 1024 * 1024  # read from the keyspace by one step of a scan
-KEYS_PER_BLOCK = 512  # counted at a time; takes some milliseconds if their pages come from the disk
-_KEYS_LISTED_PER_SCANNED: Final = 4  # without their values, so many keys are read in the time of one
+_SLICE_BYTES_MAX = 1024 * 1024  # One step of a scan reads about this much from the keyspace at most.
+# Keys are counted in blocks of this size. A block takes a few milliseconds if its pages come from the disk.
+KEYS_PER_BLOCK = 512
+# Listing this many keys without values takes as long as scanning one with its value.
+_KEYS_LISTED_PER_SCANNED: Final = 4
 _SUB_MAX: Final = 0xFFFF_FFFF
 _NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
 
@@ -50,7 +52,7 @@ _unpack_generation: Final = GENERATION.unpack_from
 
 
 class Indexes:
-    """What is kept about the current keys to answer some ranges without reading them."""
+    """In-memory indexes of the current keys, which answer some ranges without a scan."""
 
     __slots__ = ("counts", "entries", "gaps", "order")
 
@@ -58,7 +60,8 @@ class Indexes:
         self.counts = KeyCounts()
         self.gaps = Gaps()
         self.order = CreationOrder()
-        self.entries: CreationOrder | None = None  # from the first lock on that has other keys below its name
+        # The queue entries of locks. This index is created for the first lock that has other keys below its name.
+        self.entries: CreationOrder | None = None
 
     def created(self, key: bytes, revision: Revision) -> None:
         """A key was created at this revision."""
@@ -106,8 +109,8 @@ class Mvcc:
         assert compact_revision <= revision, "the compacted revision exists"
         self.keyspace = keyspace
         self.leases = leases  # updated with every put and delete of a key with a lease
-        self.indexes: Indexes | None = None  # from the first request on that needs one
-        self.sizes: RangeSizes | None = None  # while a role has a quota of bytes
+        self.indexes: Indexes | None = None  # The indexes are created when a request first needs one.
+        self.sizes: RangeSizes | None = None  # This is set only while some role has a quota of bytes.
         self.active = Overlay()
         self.frozen: Overlay | None = None
         self.revision = revision
@@ -116,11 +119,11 @@ class Mvcc:
         self._deleted_revision = revision
         self._committed_history_bytes = 0
         self.sub = 0
-        self.is_applying = False  # between two steps of a large entry: nobody may read
+        self.is_applying = False  # True between two steps of a large entry. The store must not be read then.
         self.keys_per_step = KEYS_PER_STEP
         self.keys_scanned = 0  # a measure of the time that ranges have taken
-        self.events: list[bytes] = []  # of the entry in progress, for the digest
-        self.stats = StoreStats()  # replaced by that of the watch hub
+        self.events: list[bytes] = []  # The events of the entry that is being applied. The digest covers them.
+        self.stats = StoreStats()  # The watch hub replaces this with its own, which outlives the store.
 
     @property
     def history_bytes_added(self) -> int:
@@ -311,7 +314,8 @@ class Mvcc:
             newest: dict[bytes, bytes | None] = dict(window.items)
             keys, cut = self._overlay(newest, start, stop, items_max)
             records = [record for key in keys if (record := newest[key]) is not None]
-            if keys and newest[keys[0]] is None:  # it began with deleted keys
+            # The scan began with deleted keys. They are recorded as a gap, which later scans skip.
+            if keys and newest[keys[0]] is None:
                 following = key_of(records[0]) if records else cut or window.resume
                 self._indexes().gaps.add(start, following or keys[-1] + b"\0")
         else:
@@ -361,11 +365,14 @@ class Mvcc:
         return held, resume
 
     def count_keys(self, start: bytes, end: bytes | None) -> int | None:
-        """The number of keys at head, including changes in progress. None: call it again, this was one step."""
+        """The number of keys at head, including changes in progress. Returns None until it is done: call it again."""
         return self._indexes().counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
 
     def in_creation_order(self, start: bytes, end: bytes | None, entries_only: bool) -> OrderedRange:
-        """The keys of a range by creation, including changes in progress. Each call adds some until it is complete."""
+        """The index of a range by create revision, including changes in progress.
+
+        Each call adds more keys, until the index is complete.
+        """
         indexes = self._indexes()
         order = indexes.order
         if entries_only:
@@ -418,8 +425,9 @@ class Mvcc:
         return self._event_at(version_index.newest_pointer(item, revision))
 
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
-        """The last events of a key that are not compacted, newest first: revision and record, which is None for a
-        deletion.
+        """The last events of a key that are not compacted, newest first.
+
+        Each is a revision and a record. The record is None for a deletion.
         """
         newest = self.get(key)
         found: list[tuple[Revision, bytes | None]] = [] if newest is None else [(revision_of(newest), newest)]
@@ -496,7 +504,7 @@ class Mvcc:
 
 
 def _between(keys: Sequence[bytes], start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
-    """The first of these sorted keys in a range, and the first one of the range that was left out."""
+    """Up to `keys_max` of the sorted `keys` in [start, end), and the first key of the range that was left out."""
     low, high = bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
     if high - low <= keys_max:
         return list(keys[low:high]), None

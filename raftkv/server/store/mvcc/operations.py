@@ -96,7 +96,7 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
             yield
         found, start = mvcc.scan(start, end, None, window)
         records += budget.take(found)
-        window *= 4  # deleted keys were in the way
+        window *= 4  # Another round is needed only if the window held deleted keys, so the next window is larger.
     if not new_prefix:
         mvcc.delete(records)
         return list(map(key_value, records))
@@ -115,7 +115,8 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
 def pieces(mvcc: Mvcc, key: bytes, range_end: bytes, revision: Revision | None = None) -> Iterator[list[bytes]]:
     """The records of a range, in pieces that take a step each.
 
-    `revision` None: the current ones, including changes in progress. Keys of earlier pieces may be deleted.
+    `revision` None: the current ones, including changes in progress. The caller may delete the keys of a piece before
+    it takes the next one.
     """
     if not range_end:
         record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)

@@ -13,11 +13,11 @@ from typing import Final
 from raftkv.common.units import Revision
 from raftkv.server.store.mvcc.records import POSITION_BYTES
 
-RECORD_OVERHEAD_BYTES: Final = 300  # dict slots and object headers of one event, measured
-INDEX_BYTES: Final = 20  # on disk for one event: its offset in a page, and its pointer
+RECORD_OVERHEAD_BYTES: Final = 300  # The measured memory of one event's dict slots and object headers.
+INDEX_BYTES: Final = 20  # The disk space that one event needs for its offset in a page and its pointer.
 
 MISSING: Final = b"\0missing"
-"""A layer has no entry for a key. Compared by identity. None means that the key is deleted."""
+"""The marker for a key that a layer has no entry for. It is compared by identity. None marks a deleted key."""
 
 
 class Overlay:
@@ -31,12 +31,13 @@ class Overlay:
     def __init__(self) -> None:
         self.head: dict[bytes, bytes | None] = {}
         self.log: list[bytes] = []
-        self.past: dict[bytes, bytes | list[bytes]] = {}  # most keys have one pointer; a list from the second one on
+        self.past: dict[bytes, bytes | list[bytes]] = {}  # Most keys have one pointer, which is stored without a list.
         self.unsorted: list[bytes] = []  # keys of `head` that are in no run yet
         self.runs: list[list[bytes]] = []  # disjoint, each sorted, each more than twice as long as the next
         self.size_bytes = 0
-        self.superseded_bytes = 0  # of the versions that its events have made history, and of its tombstones
-        self.deleted_revision: Revision = 0  # of the last delete in it
+        # The size of the versions that this layer's events have superseded, plus its tombstones.
+        self.superseded_bytes = 0
+        self.deleted_revision: Revision = 0  # The revision of the last delete in this layer.
 
     @property
     def growth_bytes(self) -> int:
@@ -80,7 +81,7 @@ class Overlay:
         return held if isinstance(held, list) else [held]
 
     def began_without(self, key: bytes) -> bool:
-        """Whether a key that is deleted in this layer did not exist before it: its oldest version is in this layer."""
+        """Whether a key that this layer deletes was also created in it, so that no older layer has the key."""
         return self.pointers(key)[0] >= self.log[0][:POSITION_BYTES]
 
     def release(self, events_max: int) -> bool:
@@ -91,7 +92,7 @@ class Overlay:
         if self.runs:
             self.runs.pop()
         for table in (self.head, self.past):
-            # A deque without room takes the items from the iterator and drops them, all without the interpreter.
+            # A deque with maxlen=0 consumes the iterator in C, which is faster than a Python loop.
             deque(islice(iter(table.popitem, None), min(events_max, len(table))), maxlen=0)
         del self.log[-events_max:]
         return not (self.runs or self.log or self.head or self.past)

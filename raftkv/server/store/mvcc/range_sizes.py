@@ -12,14 +12,15 @@ from raftkv.server.store.mvcc.records import HEADER_BYTES, unpack_header
 Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of the key space
 Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
 
-# A key costs the store headers and room in pages, and is held more often than its value: also as the key of HEAD, and
-# in LEASES. With these charges, keys of any shape take up to about 3.5 times what they count (docs/teams.md).
+# A key costs more than its bytes: it needs headers and free space in pages. It is also stored more often than its
+# value, as the key in HEAD and in LEASES. With these charges, keys of any shape take at most about 3.5 times the space
+# that they are charged for (docs/teams.md).
 KEY_OVERHEAD_BYTES: Final = 256
 KEY_COPIES: Final = 3
 
 
 def charge(key_bytes: int, value_bytes: int) -> int:
-    """What a key and its value count for a quota."""
+    """The bytes that a key and its value are charged against a quota."""
     return KEY_OVERHEAD_BYTES + KEY_COPIES * key_bytes + value_bytes
 
 

@@ -3,7 +3,7 @@
 A range is answered at the revision at which it started, however many steps it takes and whatever is written meanwhile.
 Each step sorts the records that it has found. The sorted pieces are merged, about a thousand records per step, when the
 range is complete or when they exceed the memory limit: records that cannot be in the answer are dropped then. `count`
-is etcd's: all keys of the range, before limit and filters. Those behind the limit are not read, but counted
+is etcd's: all keys of the range, before limit and filters. Keys beyond the limit are only counted, not read
 (key_counts.py). A client that does not need the count sets the flag UNCOUNTED.
 """
 
@@ -111,7 +111,8 @@ RECENT_ITEMS_PER_STEP: Final = 512
 PAST_ITEMS_PER_STEP: Final = 256
 EVENTS_PER_STEP: Final = 1024
 EVENT_BYTES_PER_STEP: Final = 1024 * 1024
-# Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read.
+# For a range at most this many revisions old, the count is the current count corrected by the events since. For an
+# older range, the keys are read.
 COUNTED_REVISIONS_MAX: Final = 100_000
 KEYS_PER_STEP: Final = 2048
 
@@ -152,7 +153,7 @@ class RangeCursor:
 
     A step takes a few milliseconds at most. Raises FutureRevision or Compacted. Compacted can also be raised by `step`,
     if the revision is compacted between two steps. `live`: the range is part of a transaction and sees its changes.
-    `at`: it is part of one that only reads, and that started at this revision.
+    `at`: the range is part of a read-only transaction that started at this revision.
     """
 
     def __init__(
@@ -190,8 +191,9 @@ class RangeCursor:
         self._full = self._count_only  # no later record can be in the answer
         self._more = False
         self._count = 0
-        self._is_long = False  # it has keys behind the limit, and they did not fit into one step
-        self._gained = 0  # keys created less keys deleted since the revision of the range, up to `_position`
+        # True once a step has counted keys beyond the limit. Any further keys are counted with key_counts.py.
+        self._is_long = False
+        self._gained = 0  # The keys created minus the keys deleted between the range's revision and `_position`.
         self._position = b""
         # As in etcd, SORT_NONE applies the limit before sorting by another target (its range.go fetches limit + 1).
         self._fetched = 0
@@ -246,21 +248,24 @@ class RangeCursor:
             items_max = HEAD_ITEMS_PER_STEP
         else:
             items_max = RECENT_ITEMS_PER_STEP if mvcc.is_recent(self._revision) else PAST_ITEMS_PER_STEP
-        left = None  # how many more records the answer needs: one more than the limit shows that there are more
+        # The number of records that the answer still needs. One record beyond the limit is read, to find out whether
+        # there are more.
+        left = None
         if self._limit and self._sorter is None and self._bounds is None:
             left = self._limit + 1 - self._budget.count
         window = items_max if left is None else min(items_max, left)
         revision, wanted, covered = None if self._live else self._revision, window, window
         records, self._next = mvcc.scan(self._next, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
-            # Keys that were just deleted, as at the beginning of a queue: read on in growing pieces, not in many short
-            # steps. A piece has room for the missing records, and for as many deleted keys as were in the way so far.
+            # The scan met recently deleted keys, as at the head of a queue. It continues in growing windows instead of
+            # many short steps. Each window has room for the missing records, plus as many deleted keys as were skipped
+            # so far.
             window = min(wanted - len(records) + covered - len(records), items_max - covered)
             covered += window
             following, self._next = mvcc.scan(self._next, self._end, revision, window)
             records += following
         if left is not None and not self._counted:
-            del records[left:]  # a scan may return more records than asked for, and continues behind all of them
+            del records[left:]  # A scan may return more records than requested, and it continues after all of them.
         self._count += len(records)
         if not self._full:
             self._add_records(records if self._bounds is None else list(filter(self._within_bounds, records)))
@@ -308,7 +313,8 @@ class RangeCursor:
             self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
         if self._budget.more or self._sorter.exhausted:
             if self._budget.more and self._next is not None:
-                # Keep one more: records that sort after it must not take its place.
+                # The first record that did not fit is kept too. Otherwise a shorter record that sorts after it could
+                # enter the answer.
                 self._merged.append(records[len(fit)])
             self._is_merging = False
             self._more = self._more or self._budget.more

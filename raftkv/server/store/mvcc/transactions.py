@@ -79,7 +79,7 @@ def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, revision: Revis
 def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Steps[Plan]:
     """Evaluate the compares at a revision (None: now)."""
     plan = Plan()
-    waiting = [command]  # the next one is last
+    waiting = [command]  # A stack: the next operation is at the end.
     while waiting:
         operation = waiting.pop()
         plan.operations.append(operation)
@@ -94,7 +94,8 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
             is_now = revision is None or revision == mvcc.revision
             if not range_end:
                 succeeded = _holds(compare, mvcc.get(key) if revision is None else mvcc.get_at(key, revision))
-            elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):  # most ask whether a prefix has no keys
+            elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):
+                # This is a fast path: most range compares ask whether a prefix has no keys.
                 succeeded = _holds(compare, None)
             else:
                 succeeded = yield from _holds_for_all(mvcc, compare, revision)
@@ -134,7 +135,7 @@ def _holds(compare: Command, record: bytes | None) -> bool:
 
 
 def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> Steps[bool]:
-    """Evaluate a compare for each key of its range, which counts as a missing key if it is empty."""
+    """Evaluate a compare for each key of its range. An empty range is treated like a missing key."""
     is_empty = True
     for number, records in enumerate(operations.pieces(mvcc, compare[2], compare[4], revision)):
         if number:
@@ -163,7 +164,10 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
 
 
 def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
-    """The duplicate-key rule does not cover open-ended deletes. etcd panics on a key that was just deleted."""
+    """Whether one of the transaction's earlier deletes covers the key.
+
+    The duplicate-key rule does not cover open-ended deletes, so this can happen. etcd panics on such a key.
+    """
     for delete in deletes:
         end = range_bound(delete[2], delete[3])
         if delete[2] <= key and (end is None or key < end):
@@ -189,8 +193,8 @@ def _execute(
 
     A plan that only reads has a `read_revision`. Otherwise its ranges see the changes in progress.
     """
-    responses: list[list[Any]] = []  # of the transaction in progress
-    outer: list[list[list[Any]]] = []  # those of the transactions around it
+    responses: list[list[Any]] = []  # The responses of the innermost open transaction.
+    outer: list[list[list[Any]]] = []  # The responses of the transactions that enclose it.
     begun = 0
     for operation in plan.operations:
         kind: int = operation[0]

@@ -75,7 +75,8 @@ def pack_all_pointers(keys: Sequence[bytes], past: Mapping[bytes, bytes | list[b
         held = past.get(key)
         if held is None:
             continue
-        # Nearly all keys are short and have one record, which is built here: the calls would cost more than the rest.
+        # Nearly all keys are short and have one record. That record is built inline, because function calls would cost
+        # more than the work itself.
         encoded = key.replace(b"\0", b"\0\xff") + b"\0\1"
         if len(encoded) <= PLAIN_KEY_BYTES and type(held) is bytes:
             items.append((encoded + held[:POSITION_BYTES], held))
