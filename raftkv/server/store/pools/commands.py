@@ -54,8 +54,8 @@ if TYPE_CHECKING:
 def set_pool(state: "State", command: Command) -> Answer:
     """POOL_SET and POOL_SET_MACHINES.
 
-    If the new capacity is below the amount in use, grants are kept, but there are no new ones until there is room. So
-    are the grants on a machine that is removed.
+    If the new capacity is below the amount in use, grants are kept, but there are no new ones until there is room.
+    Grants on a machine that is removed are kept, too.
     """
     validate(command, state.cluster.settings)
     _, _, name, flags, settings, *machines = command
@@ -174,7 +174,7 @@ def ask_extended(state: "State", command: Command) -> Answer:
 
 def _granted(revision: Revision, request: Request | None) -> Answer:
     """The answer to a request, with its token, and its machines if it has some."""
-    if request is None:  # its new longest wait is over
+    if request is None:  # The change lowered `max_wait_ms` below the time already waited, so the request was dropped.
         return [OK, revision, 0]
     return [OK, revision, request.token, *([request.machines] if request.machines else [])]
 
@@ -189,7 +189,7 @@ def _change_request(state: "State", known: Request, later: Request, restarts: bo
 
 
 def _request_of(state: "State", command: Command) -> Request:
-    """Raises PoolNotFound, PermissionDenied, DemandTooLarge or InvalidRequest."""
+    """Build the Request for a command. Raises PoolNotFound, PermissionDenied, DemandTooLarge or InvalidRequest."""
     _, _, request_id, lease, demand, options = command
     pools = state.pools.pools
     user, tenant = state.user_and_tenant(command)
@@ -303,7 +303,10 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
 
 
 def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
-    """Make the grants, and return them. A head that starts to keep its turn changes the order, so it decides again."""
+    """Make the grants and return them.
+
+    When a head starts to keep its turn (rule 7 of schedule.py), the order changes, so the decision is repeated.
+    """
     granted: list[Request] = []
     while True:
         keepers: list[Request] = []

@@ -7,14 +7,14 @@ from raftkv.server.store.tally import Tally
 
 
 class Holder(NamedTuple):
-    """Whose requests are counted together. None: those of any pool, or of any tenant."""
+    """A group of requests that are counted together. A field that is None matches any pool, or any tenant."""
 
     pool: str | None
     tenant: str | None
 
 
 def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str | Holder]:
-    """The holders that a request counts for: first its user, or else its tenant."""
+    """The holders that a request counts for. The first is its user or, if it has no user, its tenant."""
     of_tenant: list[str | Holder] = [Holder(None, tenant)] if tenant else []
     if user:
         return [user, *of_tenant]

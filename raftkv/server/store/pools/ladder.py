@@ -1,7 +1,7 @@
-"""A sorted index that answers with sets, which are the bits of an integer.
+"""A sorted index whose queries return sets, stored as the bits of an integer.
 
 Each machine and each waiting request has a bit. An operation on a set of 10,000 takes less than a microsecond, so the
-scheduler can ask "which requests want at most 4 GPUs" without looking at any of them.
+scheduler can ask "which requests want at most 4 GPUs" without iterating over them.
 """
 
 from bisect import bisect_left, insort
@@ -11,7 +11,7 @@ from operator import itemgetter, or_
 from typing import Any, Callable, Final, Iterable, Iterator, TypeAlias
 
 Bits: TypeAlias = int
-Item: TypeAlias = tuple[Any, ...]  # what it is sorted by, and at the end the number of its bit
+Item: TypeAlias = tuple[Any, ...]  # An item is its sort key, followed by the number of its bit.
 
 BLOCK_ITEMS = 24  # a block is split at twice this size
 _LAST: Final = itemgetter(-1)
@@ -47,8 +47,8 @@ class Ladder:
         self._bits_of = bits_of
         self._blocks = [ordered[start : start + BLOCK_ITEMS] for start in range(0, len(ordered), BLOCK_ITEMS)]
         self._bits = [self._union(block) for block in self._blocks]
-        self._before = [0]  # the set of the first 0, 1, 2, ... blocks; extended when it is needed
-        self._known: dict[tuple[int, int], Bits] = {}  # recent results of `below`, by block and place
+        self._before = [0]  # Entry n is the set of the first n blocks. The list is extended on demand.
+        self._known: dict[tuple[int, int], Bits] = {}  # Recent results of `below`, by block and index in the block.
         self.all: Bits = reduce(or_, self._bits, 0)
 
     def __iter__(self) -> Iterator[Item]:
@@ -81,7 +81,7 @@ class Ladder:
             self._bits[index] |= self._bits.pop(index + 1)
 
     def below(self, bound: Item) -> Bits:
-        """The set of the items that sort before `bound`, which may be the beginning of an item."""
+        """The set of the items that sort before `bound`. The bound may be a prefix of an item's fields."""
         index = bisect_left(self._blocks, bound, key=_LAST)
         if index == len(self._blocks):
             return self.all

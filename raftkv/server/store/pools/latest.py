@@ -1,12 +1,13 @@
-"""The latest time at which a waiting request starts, if no request arrives and no pool or limit is changed.
+"""The latest time at which a waiting request starts, if no request arrives and no pool or limit changes.
 
 Running the scheduler with each grant at its limit would give no bound: a grant that ends early changes who gets which
-machine, who is backfilled, and the shares, and that can delay a request. These two bounds hold whenever grants end:
+machine, who is backfilled, and the shares, and that can delay a request. These two bounds hold no matter when grants
+end:
 
 - `_in_order`, for a request whose predecessors are known and are never passed over. It extends the start that backfill
   computes for a head (rule 6 of schedule.py) to each request in turn.
 - `_in_any_order`, for all others. A request only waits while a pool or its tenant's quota is full, and the grants and
-  the requests that may come first can keep those full only for so long.
+  the requests that may come first can keep them full only for a limited time.
 
 Each gives up after STEPS_MAX steps. This is a read: apply does not depend on it.
 """
@@ -22,12 +23,12 @@ from raftkv.server.store.pools.model import Amounts, Request, eligible_ms, grace
 from raftkv.server.store.pools.schedule import Decision
 from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
 
-STEPS_MAX = 2_000  # a step looks at one request, grant or machine
-_WHOLE: Final = 1 << 40  # the load that fills one machine, or a pool without machines, or a quota
+STEPS_MAX = 2_000  # One step examines one request, grant or machine.
+_WHOLE: Final = 1 << 40  # The fixed-point load that fills one machine, one pool without machines, or one quota.
 
 
 class _Unknown(Exception):
-    """There is no bound. `unlimited` is the grant or request without a run limit. None: it takes too many steps."""
+    """No bound was found. `unlimited` is the grant or request that has no run limit, or None after too many steps."""
 
     def __init__(self, unlimited: Request | None = None) -> None:
         self.unlimited = unlimited
@@ -54,13 +55,14 @@ def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str
         return {"wait_ms": starts_ms - request.submitted_ms, "max_wait_ms": request.max_wait_ms}
     if unlimited is None:
         return {"unknown": TOO_MANY_REQUESTS}
-    if request.demand.keys().isdisjoint(unlimited.demand):  # the user may have no right to see that pool
+    # The request is not named, because the user may have no right to see its pool.
+    if request.demand.keys().isdisjoint(unlimited.demand):
         return {"unknown": NO_RUN_LIMIT}
     return {"unknown": NO_RUN_LIMIT, "waiting" if unlimited.waits else "grant": unlimited.id}
 
 
 class _Bounds:
-    """The bounds of one request that reaches the threshold at `from_ms`, or has reached it."""
+    """The bounds on the start of one request. `from_ms` is when it reaches the threshold, or now if it has."""
 
     def __init__(self, decision: Decision, request: Request, before: Bits, from_ms: Milliseconds) -> None:
         self._requests = requests = decision.requests
@@ -76,7 +78,11 @@ class _Bounds:
         self._steps = 0
 
     def compute(self) -> tuple[Milliseconds, Request | None]:
-        """The lower of the bounds, or NEVER_MS and the grant or request without a limit, if that is the cause."""
+        """The smaller of the two bounds.
+
+        If there is none, the time is NEVER_MS. The second result names a grant or request without a run limit, if that
+        is the cause.
+        """
         starts_ms, unlimited = NEVER_MS, None
         for bound in (self._in_order, self._in_any_order):
             self._steps = 0
@@ -85,7 +91,8 @@ class _Bounds:
             except _Unknown as unknown:
                 unlimited = unlimited or unknown.unlimited
                 continue
-            if starts_ms < NEVER_MS and not self._before:  # the start of a head is exact
+            # For a head the bound is exact, so the second bound cannot improve it.
+            if starts_ms < NEVER_MS and not self._before:
                 break
         return starts_ms, unlimited
 
@@ -101,19 +108,21 @@ class _Bounds:
     def _run_ms(self, request: Request) -> Milliseconds:
         return request.max_run_ms + grace_ms(request, self._requests.pools) if request.max_run_ms else NEVER_MS
 
-    # Who can be granted before the request.
+    # Which requests can be granted before this one.
 
     def _keeps_place(self) -> bool:
-        """Whether the order up to the request stays as it is."""
+        """Whether the order of the queue up to this request cannot change."""
         lines = self._lines
-        # In FIRST_FORMAT weights are rounded, and backfill does not know the ends of the grants of the same decision.
+        # In FIRST_FORMAT the order is not certain: weights are rounded, and backfill ignores the end times of grants
+        # made in the same decision.
         if not self._has_teams or not self._bit & self._requests.able():
             return False
         if not any(line.pool.share for line in lines):
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.keeps_turn:
             return False
-        # The head of other machines can begin to keep its turn, too. Then the weights decide between the two.
+        # A head that blocks other machines can also start to keep its turn. The weights then decide between the two
+        # requests.
         return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
 
     def _blocks_all(self, line: Line) -> bool:
@@ -121,7 +130,7 @@ class _Bounds:
         return wanted is not None and machines.large_enough(wanted, self._request.avoid) == machines.all
 
     def _rivals(self) -> Bits:
-        """The request, and all that may be granted while it waits."""
+        """The set of this request and all requests that may be granted while it waits."""
         first = self._before | self._bit
         is_barrier = all(self._blocks_all(line) and not (line.pool.backfill or line.pool.share) for line in self._lines)
         if not is_barrier or not self._keeps_place():
@@ -147,16 +156,17 @@ class _Bounds:
     # The first bound.
 
     def _in_order(self) -> Milliseconds:
-        """Each request starts once its predecessors have started and it has room. NEVER_MS: this does not apply.
+        """The bound if each request starts once its predecessors have started and it has room.
 
-        Later requests do not count. Backfill only grants them what no predecessor needs, or until a predecessor's
-        latest start.
+        Returns NEVER_MS if this bound does not apply. Later requests are ignored: backfill grants them only resources
+        that no predecessor needs, or only until a predecessor's latest start.
         """
         requests, now_ms = self._requests, self._from_ms
         if not self._keeps_place() or self._before & ~requests.able():
             return NEVER_MS
         ahead = self._before.bit_count()
-        # With machines, each request looks at the predecessors that still run. Do not begin what cannot be finished.
+        # With machines, each request examines the predecessors that still run. Give up at once if that would exceed
+        # STEPS_MAX.
         if any(line.pool.machines and ahead * min(ahead // 2, line.granted) > STEPS_MAX for line in self._lines):
             raise _Unknown
         rivals, queue = self._rivals(), self._listed(self._before | self._bit)
@@ -187,9 +197,10 @@ class _Bounds:
         return now_ms
 
     def _machine_ms(self, line: Line, request: Request, planned: list[_Planned], now_ms: Milliseconds) -> Milliseconds:
-        """When a machine has room, whichever ones the predecessors have got.
+        """The time at which some machine has room, no matter which machines the predecessors get.
 
-        A *place* is room for the request on a machine. It needs one more than the predecessors can take away.
+        A *place* is room for the request on one machine. The request needs one more place than its predecessors can
+        occupy.
         """
         machines, wanted = line.machines, request.demand[line.name]
         among, capacity = machines.large_enough(wanted, request.avoid), machines.capacity
@@ -241,15 +252,19 @@ class _Bounds:
     # The second bound.
 
     def _in_any_order(self) -> Milliseconds:
-        """While the request waits, its tenant's quota is full, or the first of the blocked requests does not fit."""
+        """The bound that holds for any order: the sum of the times for which others can keep the request waiting.
+
+        The request waits only while its tenant's quota is full, or while the first blocked request does not fit.
+        """
         request, rivals = self._request, self._rivals()
         self._spend(sum(line.granted + (rivals & line.order.all).bit_count() for line in self._lines))
         starts_ms = self._from_ms
         for line in self._lines:
             machines, grants = line.machines, list(_grants(line))
             waiting = [self._requests.waiting[number] for number in numbers(rivals & line.order.all)]
-            waiting.sort(key=lambda one: one.id)  # the numbers differ between members, and the answer must not
-            by_machines: dict[Bits, list[Request]] = {}  # a pool without machines has one entry, for 0
+            # The bit numbers differ between members, so the requests are sorted by id to get the same answer.
+            waiting.sort(key=lambda one: one.id)
+            by_machines: dict[Bits, list[Request]] = {}  # A pool without machines has a single entry, with the key 0.
             for one in waiting:
                 by_machines.setdefault(machines.large_enough(one.demand[line.name], one.avoid), []).append(one)
             self._spend(max(0, len(by_machines) - 1) * (len(grants) + len(waiting)))
@@ -270,13 +285,17 @@ class _Bounds:
     def _full_ms(
         self, line: Line, capacity: Amounts, count: int, blocked: list[Request], holders: list[Request]
     ) -> Milliseconds:
-        """For how long in all `holders` can leave `count` machines of `capacity` without room for one of `blocked`."""
-        full: Amounts = {}  # the least use of each resource at which one of them does not fit
+        """The longest total time for which `holders` can keep `count` machines of `capacity` full.
+
+        A machine is full if one of the `blocked` requests does not fit on it.
+        """
+        full: Amounts = {}  # For each resource, the lowest usage at which a blocked request does not fit.
         for one in blocked:
             for resource, amount in one.demand[line.name].items():
                 if resource in capacity:
                     full[resource] = min(full.get(resource, NEVER_MS), capacity[resource] - amount + 1)
-        runs: list[tuple[Milliseconds, int]] = []  # with the load: the loads on a full machine add up to _WHOLE
+        # The remaining run time and the load of each holder. The loads on a full machine add up to at least _WHOLE.
+        runs: list[tuple[Milliseconds, int]] = []
         for one in holders:
             load = 0
             for resource, amount in one.demand[line.name].items():
@@ -284,8 +303,9 @@ class _Bounds:
                     load = max(load, -(-amount * _WHOLE // full[resource]))
             if load and one is not self._request:
                 runs.append((self._left_ms(one), min(load, _WHOLE)))
-        # To keep all full for a time T takes count * _WHOLE * T, and each holder adds load * min(its run, T) to that.
-        # `work` is that of the holders that have ended by T, and `lack` the load that the others leave to them.
+        # Keeping all machines full for a time T takes count * _WHOLE * T of work. Each holder contributes load *
+        # min(its run time, T). `work` is the contribution of the holders that have ended by T. `lack` is the load that
+        # they must supply, beyond that of the holders that still run.
         work, lack = 0, count * _WHOLE - sum(load for _, load in runs)
         for run_ms, load in sorted(runs):
             if lack > 0 and (run_ms == NEVER_MS or work < lack * run_ms):
@@ -305,7 +325,7 @@ class _Bounds:
 
 
 class _Counted:
-    """A pool without machines in which each grant runs to its limit. Its time only moves forward."""
+    """A simulated pool without machines, in which each grant runs to its limit. Its time only moves forward."""
 
     def __init__(self, line: Line) -> None:
         self._free = {name: amount - line.used.get(name, 0) for name, amount in line.pool.capacity.items()}
@@ -330,7 +350,7 @@ class _Counted:
 
 
 def _ends(line: Line) -> Iterator[tuple[Milliseconds, str, str, Amounts]]:
-    """The grants with a run limit by their ends, with id, machine and amounts. Only those that are read are sorted."""
+    """The grants with a run limit as (end, id, machine, amounts), in order of their ends. They are sorted lazily."""
     heap: list[tuple[Milliseconds, str, str, Amounts]] = []
     for first_ms, machine in line.first_ends:
         while heap and heap[0][0] < first_ms:
@@ -359,7 +379,10 @@ def _meet(machines: Bits, others: Bits) -> bool:
 
 
 def _largest(holders: list[Request], line: Line, resources: Amounts) -> Request | None:
-    """The holder to name, the same on each member: a grant if there is one, and the one with most of the resources."""
+    """The holder to name in the answer: a grant if there is one, and the holder with most of the resources.
+
+    Every member chooses the same one.
+    """
     names = sorted(resources)
 
     def rank(one: Request) -> tuple[Any, ...]:

@@ -16,7 +16,7 @@ from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
-# Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
+# Shares are fractions with denominators below 2**128. Multiplied by this and rounded down, they keep their exact order.
 _SHARE_SCALE: Final = 1 << 256
 _BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
@@ -33,7 +33,8 @@ class Tenant:
         self.waiting: Bits = 0
         self.used: Amounts = {}
         self.grants: list[tuple[Revision, str, Request]] = []  # in the order in which they were submitted
-        self.holders: dict[str, Item] = {}  # by resource, its first request that is over the quota for now
+        # For each resource, the tenant's first waiting request that is currently over the quota.
+        self.holders: dict[str, Item] = {}
         self.share_items: list[Item] = []
 
 
@@ -43,24 +44,25 @@ class Line:
     def __init__(self, name: str, pool: Pool) -> None:
         self.name = name
         self.pool = pool
-        self.order = Ladder()  # all waiting requests, by `place`
-        self.ranked: Bits = 0  # those whose turn this pool decides
-        self.wants: dict[str, Ladder] = {}  # by resource
-        self.avoiders: dict[str, Bits] = {}  # by machine
-        self.cornered: Bits = 0  # those that avoid every machine that is large enough
-        self.unable: Bits = 0  # those that are larger than the pool or than their whole quota
+        self.order = Ladder()  # All waiting requests, sorted by `place`.
+        self.ranked: Bits = 0  # The requests whose turn this pool decides (see `Requests.lane`).
+        self.wants: dict[str, Ladder] = {}  # For each resource, the requests sorted by the amount that they want.
+        self.avoiders: dict[str, Bits] = {}  # For each machine, the requests that avoid it.
+        self.cornered: Bits = 0  # The requests that avoid every machine that is large enough for them.
+        self.unable: Bits = 0  # The requests that are larger than the pool or than their tenant's whole quota.
         self.over_quota: Bits = 0
-        self.held: Bits = 0  # those behind a request of their tenant that is over the quota for now
-        self.keeping: Bits = 0  # those that keep their turn
-        self.shares = Ladder(bits_of=int)  # share, tenant, set of requests
+        # The requests that wait behind a request of their own tenant that is currently over the quota.
+        self.held: Bits = 0
+        self.keeping: Bits = 0  # The requests that keep their turn (rule 7 of schedule.py).
+        self.shares = Ladder(bits_of=int)  # Each item is (share, tenant, set of requests).
         self.tenants: dict[str, Tenant] = {}
-        self.stale: set[str] = set()  # the tenants that `refresh` must look at
-        self.links: dict[str, int] = {}  # how many waiting requests also want each other pool
+        self.stale: set[str] = set()  # The tenants that `refresh` must update.
+        self.links: dict[str, int] = {}  # For each other pool, how many waiting requests also want that pool.
         self.granted = 0
         self.used: Amounts = {}
         self.used_on: dict[str, Amounts] = {}
-        self.ends: dict[str, Ends] = {}  # by machine, or NO_MACHINE
-        self.first_ends: list[tuple[Milliseconds, str]] = []  # the first of each of those, sorted
+        self.ends: dict[str, Ends] = {}  # The end times of grants by machine. A pool without machines uses NO_MACHINE.
+        self.first_ends: list[tuple[Milliseconds, str]] = []  # The earliest end on each machine, sorted.
         self.set_machines()
 
     @property
@@ -69,7 +71,7 @@ class Line:
         return self.pool.age_weight + self.pool.staleness_weight
 
     def place(self, request: Request, number: int) -> Item:
-        """What waiting requests are sorted by. All gain weight at the same rate, so time does not change it.
+        """The sort key of a waiting request. All requests gain weight at the same rate, so time does not change it.
 
         The second field is the negated weight at time 0, in points multiplied by HOUR_MS.
         """
@@ -83,7 +85,8 @@ class Line:
 
     def set_machines(self) -> None:
         self.machines = Machines(self.pool.machines, self.used_on)
-        self._rooms: dict[Item, tuple[Milliseconds, str, set[str]]] = {}  # time, its machine, changed machines
+        # Cached results of `room_ms`: the time, the machine that has room then, and the machines changed since.
+        self._rooms: dict[Item, tuple[Milliseconds, str, set[str]]] = {}
         self.could_get = Matches(self, self.machines.capacity)
         self.fit_now = Matches(self, self.machines.free)
 
@@ -112,7 +115,7 @@ class Line:
             self.unable |= bit
 
     def check_sizes(self, waiting: dict[int, Request], *, has_new_machines: bool) -> None:
-        """Find the requests that are `unable` again, after a change of the capacity, the machines or the quotas."""
+        """Recompute `unable` after a change of the capacity, the machines or the quotas."""
         if has_new_machines:
             self.set_machines()
             self.cornered = 0
@@ -169,7 +172,7 @@ class Line:
             _add(self.used_on.setdefault(machine, {}), amounts, sign)
             if not self.used_on[machine]:
                 del self.used_on[machine]
-            if machine in self.machines.number_of:  # else it was removed
+            if machine in self.machines.number_of:  # The machine may have been removed from the pool.
                 self.fit_now.change(self.machines.number_of[machine])
                 for resource, amount in amounts.items():
                     self.machines.free.add(self.machines.number_of[machine], resource, -sign * amount)
@@ -202,7 +205,8 @@ class Line:
         """Update what depends on changed tenants and machines. `able`: the requests that only wait for room."""
         self.could_get.update()
         self.fit_now.update()
-        for name in self.stale:  # all old items go first, because a bit may have passed to another tenant
+        # All old items are removed first, because a bit may have been reused by another tenant's request.
+        for name in self.stale:
             while self.tenants[name].share_items:
                 self.shares.remove(self.tenants[name].share_items.pop())
         for name in self.stale:
@@ -255,13 +259,16 @@ class Line:
         return self.pool.tenant_weights.get(tenant, self.pool.tenant_weights.get(ANY_TENANT, 1))
 
     def dominant(self, tenant: str, used: Amounts) -> tuple[int, str]:
-        """The largest part of a resource that `used` is, scaled and divided by the weight, and that resource."""
+        """The tenant's dominant share and its resource.
+
+        The share is the largest fraction of any resource in `used`, times _SHARE_SCALE, divided by the tenant's weight.
+        """
         capacity, weight = self.pool.capacity, self.weight_of(tenant)
         parts = [(used[name] * _SHARE_SCALE // (capacity[name] * weight), name) for name in used if capacity.get(name)]
         return max(parts, default=(0, ""))
 
     def room_ms(self, wanted: Amounts, among: Bits) -> Milliseconds:
-        """The latest time at which one of the machines has room, if no others are granted. 0: now."""
+        """The latest time at which one of the machines has room, if no other request is granted. 0 means now."""
         machines = self.machines
         if machines.free.enough(wanted, among):
             return 0
@@ -304,7 +311,7 @@ class Line:
 class Matches:
     """For each machine of a pool, the waiting requests that it has enough for and that do not avoid it.
 
-    The bit of a request that has left stays at first: the next request gets it, and often matches the same machines.
+    The bit of a removed request is cleared lazily. The next request reuses it, and often matches the same machines.
     """
 
     __slots__ = ("_known", "_left", "_levels", "_line", "_of", "_outdated")
@@ -313,8 +320,9 @@ class Matches:
         self._line = line
         self._levels = levels
         self._of: list[Bits] = [0] * len(levels.of)
-        self._outdated: Bits = line.machines.all  # the machines that `update` must look at
-        self._left: dict[int, Bits] = {}  # by the number of a request that has left, the machines that have its bit
+        self._outdated: Bits = line.machines.all  # The machines that `update` must recompute.
+        # For the number of each removed request, the machines that still have its bit set.
+        self._left: dict[int, Bits] = {}
         self._known: dict[Bits, Bits] = {}  # recent results of `on`
 
     def add(self, request: Request, number: int) -> None:

@@ -21,7 +21,8 @@ class Ends:
 
     def __init__(self) -> None:
         self._grants: list[tuple[Milliseconds, str, Amounts]] = []
-        self._sums: list[Amounts] = [{}]  # what the first 0, 1, 2, ... grants hold; extended when it is needed
+        # Entry n is the sum of the first n grants' amounts. The list is extended on demand.
+        self._sums: list[Amounts] = [{}]
 
     def __bool__(self) -> bool:
         return bool(self._grants)
@@ -75,7 +76,7 @@ class Levels:
 
     def add(self, machine: int, resource: str, amount: int) -> None:
         has = self.of[machine]
-        if resource in has:  # else it was removed from the machine while it was in use
+        if resource in has:  # The resource may have been removed from the machine while it was in use.
             self._ladders[resource].remove((has[resource], machine))
             has[resource] += amount
             self._ladders[resource].add((has[resource], machine))
@@ -92,14 +93,17 @@ class Levels:
         return among
 
     def smallest(self, resources: Iterable[str], among: Bits) -> int:
-        """The machine with the least of the first resource, then of the second, and so on. All have the resources."""
+        """The machine with the least of the first resource; later resources break ties. All must have the resources."""
         for resource in resources:
             ladder = self._ladders[resource]
             among &= ladder.below((ladder.first(among)[0] + 1,))
         return (among & -among).bit_length() - 1
 
     def largest(self, caps: Iterable[tuple[str, int]], among: Bits) -> int:
-        """The machine with the most of the first resource, then of the second. More than its cap does not count."""
+        """The machine with the most of the first resource; later resources break ties.
+
+        Amounts count up to their caps.
+        """
         for resource, cap in caps:
             if among & self.above(resource, 0):
                 ladder = self._ladders[resource]
@@ -128,12 +132,15 @@ class Machines:
         return sum({1 << self.number_of[name] for name in names if name in self.number_of})
 
     def large_enough(self, wanted: Amounts, avoid: list[str]) -> Bits:
-        """The machines that a request can ever get. It gets one to avoid only if all of them are such."""
+        """The machines that a request can ever get. Avoided machines count only if no other one is large enough."""
         found = self.capacity.enough(wanted, self.all)
         return (found & ~self.named(avoid) or found) if avoid else found
 
     def lack(self, levels: Levels, wanted: Amounts, among: Bits, what: str) -> dict[str, Any]:
-        """What is missing on the machine that has most of what is wanted. `what` is the name of the levels."""
+        """Describe what is lacking on the machine that has most of what is wanted.
+
+        `what` is the field name under which the machine's amount is reported.
+        """
         ordered = sorted(wanted.items())
         machine = levels.largest(ordered, among)
         has = levels.of[machine]

@@ -76,7 +76,7 @@ class Request:
     ends_ms: Milliseconds = 0
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
-    user: str = ""  # the owner; none for a request that was made without users, or in the first format
+    user: str = ""  # The owner. It is empty if the request was made without authentication, or in FIRST_FORMAT.
     keeps_turn: bool = False  # rule 7 of schedule.py
 
     def pack(self) -> bytes:
@@ -96,7 +96,10 @@ class Request:
         )
 
     def changed_to(self, other: "Request") -> "Request":
-        """This request with the options of a later one. It keeps its age. An announced end stays."""
+        """This request with the options of a later one.
+
+        It keeps its age, and is unchanged once its end is announced.
+        """
         if self.notice_ms:
             return self
         if not self.waits:
@@ -112,7 +115,10 @@ class Request:
 
 
 def _pack(fields: tuple[Any, ...], first_count: int) -> bytes:
-    """Without the fields after the first ones if they are empty: as version 0.1 packs it, which has only those."""
+    """Pack the fields, omitting empty trailing ones beyond the first `first_count`.
+
+    Version 0.1 has only those first fields, so a record that uses no newer field has the same bytes as there.
+    """
     while len(fields) > first_count and not fields[-1]:
         fields = fields[:-1]
     packed: bytes = msgpack.packb(list(fields))
@@ -128,7 +134,7 @@ def unpack_request(data: bytes) -> Request:
 
 
 def settings_of(pool: Pool) -> dict[str, Any]:
-    """The settings of a pool as in POOL_SET, and the later ones that are in use."""
+    """The settings of a pool: all those of POOL_SET, and the newer ones only if they are set."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
     if pool.weight_max is None:
         del settings["weight_max"]

@@ -128,13 +128,15 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
                 pool_name = name[len(POOL_RECORD) :].decode()
                 loaded.pools[pool_name] = unpack_pool(data)
                 loaded.requests.follow_pool(pool_name)
-            elif name.startswith(REQUEST_RECORD):  # these sort after all pools
+            elif name.startswith(REQUEST_RECORD):
+                # Request records sort after all pool records, so their pools are loaded by now.
                 loaded.requests.set(unpack_request(data))
         start = window.resume
     for request in loaded.requests.values():
         loaded.counts.set(request)
     loaded.requests.advance(clock_ms)
-    for line in loaded.requests.lines.values():  # now, so that the first decision is as quick as the others
+    # The indexes are built now, so that the first decision is as fast as later ones.
+    for line in loaded.requests.lines.values():
         line.refresh(loaded.requests.able(), loaded.requests.waiting)
     loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)
     return loaded

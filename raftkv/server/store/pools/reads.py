@@ -18,7 +18,8 @@ from raftkv.server.store.pools.schedule import Decision, Reason
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
-FIGURES_ROWS_MAX: Final = 500  # further down a listing, a request behind another one does not say what it lacks
+# Beyond this many rows of a listing, a request that waits behind another one does not report what it lacks.
+FIGURES_ROWS_MAX: Final = 500
 SHARES_BEFORE_MAX: Final = 5
 STEP_ROWS = 1000
 
@@ -53,9 +54,9 @@ def read_pools(
 
 
 class QueueCursor:
-    """A queue as it is now, whose rows are made in steps. Raises PoolNotFound.
+    """A snapshot of a queue, whose rows are built in steps. Raises PoolNotFound.
 
-    The records of pools and requests are replaced, never changed, so later entries do not affect it.
+    The records of pools and requests are replaced, never changed in place, so later entries do not affect the snapshot.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ def _pool_map(line: Line) -> dict[str, Any]:
     found |= {"granted": line.granted, "waiting": line.order.all.bit_count()}
     if pool.machines:
         used_on = found["machines_used"] = {name: dict.fromkeys(has, 0) for name, has in pool.machines.items()}
-        for name in sorted(line.used_on):  # one that was removed is listed while it is used
+        for name in sorted(line.used_on):  # A removed machine is still listed while a grant uses it.
             used_on[name] = used_on.get(name, {}) | line.used_on[name]
     return found
 
@@ -120,7 +121,7 @@ def _waiting_rows(
         shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
         turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
     seen = dict.fromkeys(decisions, 0)  # how many requests so far want each pool
-    seen_several = dict.fromkeys(decisions, 0)  # the set of those among them that want several pools
+    seen_several = dict.fromkeys(decisions, 0)  # For each pool, the set of those requests that also want other pools.
     for turn in sorted(turns):
         listed = len(rows)
         if listed == waiting_max:
@@ -131,7 +132,7 @@ def _waiting_rows(
         for name in names:
             ahead += seen[name]
             seen[name] += 1
-            if len(names) > 1:  # one that wants two of these pools counts once
+            if len(names) > 1:  # An earlier request that shares two pools with this one is counted only once.
                 ahead -= (several & seen_several[name]).bit_count()
                 several |= seen_several[name]
                 seen_several[name] |= 1 << turn[-1]

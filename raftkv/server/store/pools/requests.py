@@ -16,8 +16,8 @@ from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms
 class Requests:
     """All requests by id.
 
-    `unsettled` has the pools in which a decision might grant something. It only saves work: a member that has just
-    started has all pools in it, and grants the same.
+    `unsettled` has the pools in which a decision might grant something. It is only an optimization: a member that has
+    just started has all pools in it, and makes the same grants.
     """
 
     def __init__(self, pools: Mapping[str, Pool]) -> None:
@@ -27,18 +27,19 @@ class Requests:
         self.lines: dict[str, Line] = {name: Line(name, pool) for name, pool in pools.items()}
         self.unsettled: set[str] = set()
         self.settled_by_teams_rules = False
-        self.waiting: dict[int, Request] = {}  # by the number of their bit
+        self.waiting: dict[int, Request] = {}  # The waiting requests by the number of their bit.
         self.number_of: dict[str, int] = {}
         self.by_age = Ladder()
-        self.by_run = Ladder()  # those with a run limit, by that limit plus the grace
-        self.in_several: Bits = 0  # those that want more than one pool
+        self.by_run = Ladder()  # The waiting requests with a run limit, sorted by that limit plus the grace period.
+        self.in_several: Bits = 0  # The waiting requests that want more than one pool.
         self._numbers: Bits = 0
-        self._early = Ladder()  # those below the threshold, by the time at which they reach it
+        self._early = Ladder()  # The requests below the threshold, sorted by the time at which they reach it.
         self._unable: Bits = 0
-        self._early_ms: dict[int, Milliseconds] = {}  # what each request is entered with in the indexes
+        # These three hold the value under which each request is indexed, which is needed to remove it.
+        self._early_ms: dict[int, Milliseconds] = {}
         self._run_ms: dict[int, Milliseconds] = {}
         self._ends_ms: dict[str, Milliseconds] = {}
-        self._deadlines: list[tuple[Milliseconds, str]] = []  # a heap; outdated entries stay for a while
+        self._deadlines: list[tuple[Milliseconds, str]] = []  # A heap. Outdated entries are removed lazily.
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -117,7 +118,7 @@ class Requests:
         return self._numbers & ~(self._unable | self._early.all)
 
     def ever_able(self) -> Bits:
-        """Those that are `able`, and those that will be when they have reached the threshold."""
+        """The requests that are `able`, and those that will be once they reach the threshold."""
         return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
 
     def end_ms(self, grant: Request) -> Milliseconds:
@@ -185,7 +186,7 @@ class Requests:
         ]
         heapify(self._deadlines)
 
-    # Arrangement.
+    # Maintaining the indexes.
 
     def _arrange(self, request: Request) -> None:
         for when_ms in deadlines_ms(request, self.pools, request.submitted_ms):
@@ -196,7 +197,7 @@ class Requests:
             self.use(request, 1)
             self.expect_end(request)
             return
-        bit = ~self._numbers & (self._numbers + 1)  # the lowest one that is not in use
+        bit = ~self._numbers & (self._numbers + 1)  # This is the lowest bit that is not in use.
         number = self.number_of[request.id] = bit.bit_length() - 1
         self._numbers |= bit
         self.waiting[number] = request
@@ -255,7 +256,7 @@ def _order_settings(pool: Pool) -> tuple[Any, ...]:
 
 
 def deadlines_ms(request: Request, pools: Mapping[str, Pool], now_ms: Milliseconds) -> list[Milliseconds]:
-    """The times at which the scheduler has to look at a request, although nothing else changes."""
+    """The times at which the scheduler must examine a request even if nothing else changes."""
     if request.notice_ms:
         return [request.ends_ms]
     if not request.waits:

@@ -23,8 +23,8 @@ The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rul
    idle in a pool or machine that it blocks. From then on it comes before all shares of its class. Otherwise the
    releases that it waits for would lower the shares of others, who would take the room back. The decision is repeated.
 
-A decision does not give each request its turn. It keeps the set of those whose turn could still change the outcome, and
-ends when none of them can be granted. It skips the pools in which nothing has changed.
+A decision does not give each request its turn. It keeps the set of requests whose turn could still change the outcome,
+and ends when none of them can be granted. It skips the pools in which nothing has changed.
 """
 
 from dataclasses import replace
@@ -48,8 +48,8 @@ from raftkv.server.store.pools.requests import Requests
 from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
 
-BACKFILL_DEPTH = 16  # a rule of apply: another value needs a new format
-_MILLI_POINT: Final = HOUR_MS // MILLI  # in the unit of Line.place
+BACKFILL_DEPTH = 16  # This value is part of the rules of apply. Changing it needs a new store format.
+_MILLI_POINT: Final = HOUR_MS // MILLI  # One milli-point of weight, in the unit of Line.place.
 
 
 class Reason(NamedTuple):
@@ -65,10 +65,12 @@ class _Blocked:
     __slots__ = ("counts", "heads", "kept", "wanted")
 
     def __init__(self) -> None:
-        self.heads: list[tuple[Request, Bits]] = []  # with their machines; a pool without machines has one head
+        # Each head with the machines that it blocks. A pool without machines has one head.
+        self.heads: list[tuple[Request, Bits]] = []
         self.kept: Bits = 0  # the machines of all heads
-        self.wanted: Amounts = {}  # in a pool without machines
-        self.counts: dict[str, int] = {}  # how many want each resource
+        # The total that the blocked requests want. It is used only in a pool without machines.
+        self.wanted: Amounts = {}
+        self.counts: dict[str, int] = {}  # How many blocked requests want each resource.
 
 
 def _lends(line: Line) -> bool:
@@ -77,10 +79,10 @@ def _lends(line: Line) -> bool:
 
 
 class Decision:
-    """One decision about linked pools. The indexes are afterwards as they were before.
+    """One scheduling decision for a group of linked pools. It leaves the indexes as it found them.
 
-    `explains`: for `reason`. `keepers`: the heads that keep their turn from now on. `is_settled`: no later decision
-    grants anything or finds a keeper unless something changes.
+    `explains` must be set if `reason` will be called. `keepers` are the heads that keep their turn from now on.
+    `is_settled` is true if no later decision can grant anything or find a keeper, unless something changes.
     """
 
     def __init__(
@@ -96,18 +98,22 @@ class Decision:
         self._explains = explains
         self._has_shares = self.has_teams and any(line.pool.share and line.ranked for line in lines)
         self._finds_all_heads = explains or self._has_shares
-        self._plain: bytes | None = None  # for `reason`, by number: whether a request only waits for room
-        self._heads_of: dict[str, dict[int, Request]] = {}  # see `_first_heads`
+        # A cache for `reason`: for each request number, whether the request only waits for room.
+        self._plain: bytes | None = None
+        self._heads_of: dict[str, dict[int, Request]] = {}  # The cached results of `_first_heads`.
         self._blocked = {line.name: _Blocked() for line in lines}
         self._blocked_count = 0
         self._starts_ms: dict[str, Milliseconds] = {}
-        self._blocked_kinds: dict[str, set[Item]] = {}  # by tenant; see `_take_turn`
+        # For each tenant, the kinds (`_kind`) of its blocked requests. Only FIRST_FORMAT uses this; see `_take_turn`.
+        self._blocked_kinds: dict[str, set[Item]] = {}
         self._able = requests.able()
         self._open: Bits = 0  # the requests whose turn could change the outcome
         for line in lines:
             self._open |= line.order.all & self._able
         self._open &= ~self._stopped()
-        self._fitting = self._hopeful = self._open  # contain all that fit, and all that can still be granted
+        # `_fitting` is a superset of the requests that fit. `_hopeful` is a superset of those that can still be
+        # granted.
+        self._fitting = self._hopeful = self._open
         self._run()
 
     def _run(self) -> None:
@@ -118,7 +124,8 @@ class Decision:
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
                 self._narrow()
-        # Time only makes backfill harder. But it can change the order: by rounding, or by different rates.
+        # The decision is settled if the passing of time cannot lead to a grant. Time only makes backfill harder. But it
+        # can change the order, through rounding or because pools add weight at different rates.
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
@@ -129,7 +136,8 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
-        if self._explains and self.granted:  # the reads need the quotas and shares as they are without these grants
+        # Reads must report quotas and shares without this decision's grants, so they are recomputed.
+        if self._explains and self.granted:
             self._able = self.requests.able()
             self._stopped()
 
@@ -152,7 +160,7 @@ class Decision:
     # The order.
 
     def turn(self, line: Line, place: Item, share: int) -> Item:
-        """What the requests of all pools are sorted by, from the place of one in the pool that decides its turn."""
+        """The sort key that orders requests across pools, from a request's place in the pool that decides its turn."""
         lead, at_zero, *age = place
         weight = line.slope * self.now_ms - at_zero
         if not self.has_teams:
@@ -160,7 +168,7 @@ class Decision:
         return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
     def before(self, line: Line, turn: Item) -> Bits:
-        """The requests whose turn a pool decides, and that come before a turn if nothing is granted."""
+        """The requests ranked by this pool that come before `turn`, if nothing is granted."""
         primary, share, secondary, *age = turn
         grown = line.slope * self.now_ms
         if not self.has_teams:
@@ -187,7 +195,8 @@ class Decision:
     def _first_of(self, line: Line) -> Item:
         among, share = self._open & line.ranked, 0
         place = line.order.first(among)
-        if not self.has_teams:  # the oldest of those whose rounded weights are equal
+        # In FIRST_FORMAT weights are rounded, and the oldest request with the highest rounded weight comes first.
+        if not self.has_teams:
             grown = line.slope * self.now_ms
             lightest = grown - (grown - place[1]) // _MILLI_POINT * _MILLI_POINT
             number = self.requests.by_age.first(among & line.order.below((place[0], lightest + 1)))[-1]
@@ -204,11 +213,13 @@ class Decision:
         """Grant a request, or let it block others. Returns whether the open requests should be narrowed."""
         lines = [self.requests.lines[name] for name in request.demand]
         if self._blocked_kinds and self._over_quota(request) is not None:
-            # In FIRST_FORMAT a request like a blocked one is blocked, even if a grant has used up its quota since.
+            # In FIRST_FORMAT, a request of the same kind as a blocked one also blocks the pool, even if a grant has
+            # used up its tenant's quota since.
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        # In FIRST_FORMAT even a request without hope can fix the start of a head.
+        # In FIRST_FORMAT, even a request that cannot be granted calls `_find_room`, because that call can fix a head's
+        # start time (`_start_ms`).
         if (self._hopeful if self.has_teams else self._fitting) >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
@@ -217,7 +228,8 @@ class Decision:
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
         self._blocked_count += 1
-        # Narrowing costs more than a turn. While a spare amount only shrinks, it rarely drops anything.
+        # Narrowing costs more than a turn. It rarely drops a request while a spare amount merely shrinks, so then it
+        # runs at most every eighth time.
         return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
     def _fits(self, request: Request) -> bool:
@@ -250,7 +262,7 @@ class Decision:
             if line.pool.machines:
                 machines = line.machines
                 fitting = machines.free.enough(wanted, machines.large_enough(wanted, request.avoid))
-                usable = fitting & ~blocked.kept  # those that others wait for come last
+                usable = fitting & ~blocked.kept  # Machines that a head waits for are used only if no other one fits.
                 if not usable and may_backfill:
                     for head, kept in blocked.heads:
                         if kept & fitting and ends_ms <= self._start_ms(head):
@@ -268,7 +280,8 @@ class Decision:
     def _start_ms(self, head: Request) -> Milliseconds:
         """The latest time at which a head fits if no others are granted.
 
-        It is fixed when the head is blocked; in FIRST_FORMAT at the first turn that asks for it.
+        The time is computed once per decision, from the state at which the head was blocked. In FIRST_FORMAT it is
+        computed at the first turn that needs it.
         """
         if head.id not in self._starts_ms:
             start_ms = self.now_ms
@@ -286,7 +299,8 @@ class Decision:
         return self._starts_ms[head.id]
 
     def _grant(self, request: Request, number: int) -> None:
-        for line in self.lines if self.has_teams else ():  # the last moment at which nothing has changed for the heads
+        # The start times of the heads are fixed now, before this grant changes what is free.
+        for line in self.lines if self.has_teams else ():
             for head, _ in self._blocked[line.name].heads if line.pool.backfill else ():
                 self._start_ms(head)
         self.granted[request.id] = request
@@ -300,7 +314,7 @@ class Decision:
         self._hopeful &= ~stopped
 
     def _block(self, request: Request, line: Line) -> bool:
-        """Keep a pool or its machines for a request. Returns whether that only makes a spare amount smaller."""
+        """Block a pool or its machines for a request. Returns True if that merely reduces a spare amount."""
         wanted, blocked = request.demand[line.name], self._blocked[line.name]
         if line.pool.machines:
             if kept := line.machines.large_enough(wanted, request.avoid) & ~blocked.kept:
@@ -329,7 +343,10 @@ class Decision:
     # The requests that need no turn.
 
     def _narrow(self) -> None:
-        """Drop the requests that can neither be granted nor block more than is blocked. Neither can change back."""
+        """Drop the open requests that can neither be granted nor block anything new.
+
+        Neither can become possible again later in the decision.
+        """
         hopeful = self._hopeful & self._open
         needed = 0
         for line in self.lines:
@@ -348,7 +365,8 @@ class Decision:
                 for resource, ladder in line.wants.items():
                     if hopeful & ladder.all and self._spare(line, resource) > 0:
                         needed |= mine & ladder.all
-            # A request that another pool stops can still be the first one to ask for the start of a head in this pool.
+            # In FIRST_FORMAT, a request that another pool stops still needs its turn if it could be the first to fix
+            # the start time of a head in this pool.
             asking = mine & self._fitting & self.requests.in_several & self.requests.by_run.all
             if not self.has_teams and line.pool.backfill and asking and hopeful & line.order.all:
                 for head, kept in blocked.heads:
@@ -374,7 +392,10 @@ class Decision:
         return line.within(spare, fitting) | (self._short(heads[0][0], fitting) if heads else 0)
 
     def _short(self, head: Request, among: Bits) -> Bits:
-        """The requests that end before a head starts. A start that must not be fixed yet counts as late enough."""
+        """The requests that must end before a head starts.
+
+        In FIRST_FORMAT this must not fix the head's start time, so a start that is not fixed yet counts as late enough.
+        """
         if not among & self.requests.by_run.all:
             return 0
         start_ms = self._start_ms(head) if self.has_teams else self._starts_ms.get(head.id, NEVER_MS)
@@ -383,7 +404,7 @@ class Decision:
     # Reasons.
 
     def reason(self, request: Request, *, with_figures: bool = True) -> Reason:
-        """Why a request waits. Without figures, it does not say what a request behind another one lacks."""
+        """Why a request waits. Without `with_figures`, a request behind another one does not report what it lacks."""
         if request.id in self.granted:
             return Reason(FITS, {})
         number = self.requests.number_of[request.id]
@@ -410,7 +431,7 @@ class Decision:
         return Reason(HEAD, self._shortage(request))
 
     def _first_heads(self, name: str) -> dict[int, Request]:
-        """By the number of each request, the first head of a pool that blocks a place which it could get."""
+        """For each request number, the first head that blocks this pool, or a machine that the request could get."""
         if name not in self._heads_of:
             line, found = self.requests.lines[name], self._heads_of.setdefault(name, {})
             rest = line.order.all
@@ -488,14 +509,17 @@ class Decision:
 def choose_grants(
     requests: Requests, now_ms: Milliseconds, store_format: int, keepers: list[Request] | None = None
 ) -> list[Request]:
-    """The requests to grant, with their machines, by weight and age. Adds to `keepers` those of rule 7."""
+    """The requests to grant, with their machines, sorted by weight and age.
+
+    Heads that keep their turn from now on (rule 7) are added to `keepers`.
+    """
     requests.advance(now_ms)
     if requests.settled_by_teams_rules != (store_format >= TEAMS_FORMAT):
         requests.settled_by_teams_rules = store_format >= TEAMS_FORMAT
         requests.unsettled.update(requests.lines)
     granted: list[Request] = []
     undecided = set(requests.unsettled)
-    while undecided:  # in any order: pools that are not linked do not affect each other
+    while undecided:  # The order does not matter, because pools that are not linked do not affect each other.
         decision = Decision(requests, requests.linked(undecided.pop()), now_ms, store_format)
         names = [line.name for line in decision.lines]
         undecided.difference_update(names)
