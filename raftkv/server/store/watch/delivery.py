@@ -34,7 +34,8 @@ LAGGING_EXAMINED_PER_STEP = 1024
 HISTORY_EVENTS_PER_STEP = 512
 HISTORY_BYTES_PER_STEP = 256 * 1024
 PROGRESS_PER_TICK = 256
-BYTES_PER_STEP = 4 * 1024 * 1024  # delivered per step, counted once per watcher
+# A step delivers about this much at most. An event counts once for each watcher that receives it.
+BYTES_PER_STEP = 4 * 1024 * 1024
 
 
 class WatchHub:
@@ -46,7 +47,7 @@ class WatchHub:
         self._limits = limits
         self._history_events_per_step = history_events_per_step
         self._mvcc: Mvcc | None = None
-        self._access: Access  # set with the store
+        self._access: Access  # `attach` sets this together with the store.
         self._index = WatchIndex()
         self.watchers: dict[Watcher, None] = {}
         self._by_user = Tally()
@@ -54,12 +55,13 @@ class WatchHub:
         self.dirty: list[WatchedRange] = []
         self._ready: deque[Watcher] = deque()
         self._touched: dict[WatchedRange, None] = {}  # ranges with queued events
-        self._notified: deque[Watcher] = deque()  # watchers that want progress notifications, in turn
+        self._notified: deque[Watcher] = deque()  # The watchers that want progress notifications, in round-robin order.
         self._progress_requests: dict[WatchSink, list[Callable[[Revision], None]]] = {}
-        self._may_answer_progress = False  # something has changed since the requests were looked at
+        # True if something has changed since the progress requests were last checked.
+        self._may_answer_progress = False
         self._fed_revision: Revision = 0
         self._now_ms: Milliseconds = 0
-        self._delivered_bytes = 0  # in the current step
+        self._delivered_bytes = 0  # The bytes delivered in the current step.
         self.events_delivered = 0
 
     # The store.
@@ -96,7 +98,7 @@ class WatchHub:
         return bool(self.watchers or self.waits.pending)
 
     def feed(self, records: Sequence[bytes], *, more: bool = False) -> None:
-        """Queue the events of an applied entry, in order. `more`: it has further ones, so nothing is delivered yet."""
+        """Queue the events of an applied entry, in order. With `more`, further events follow and delivery waits."""
         mvcc = self._mvcc
         assert mvcc is not None, "a store is attached"
         if self.watchers:
@@ -238,13 +240,13 @@ class WatchHub:
             return False
         if self._ready or self.dirty:
             return True
-        # Checking some is enough: `tick` calls `step` too, which moves blocked watchers to the end.
+        # Checking only the first watchers is enough. `tick` also calls `step`, which moves blocked watchers to the end.
         return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
 
     def step(self) -> None:
         """Deliver queued events for a few milliseconds."""
         if not (self.watchers or self._progress_requests) or self._mvcc is None:
-            return  # the most common case, once per iteration of the event loop
+            return  # This is the most common case, and it runs once per iteration of the event loop.
         if self._mvcc.is_applying:
             return  # a large entry has not reported all of its events yet
         if self.dirty:
@@ -337,7 +339,8 @@ class WatchHub:
                 watcher.position = watched.events[watcher.cursor - watched.base].position
             else:
                 watcher.position = position_of(self._fed_revision + 1)
-        watcher.position = max(watcher.position, position_of(watcher.first_revision))  # earlier events may be compacted
+        # The watcher does not read before its first revision, because earlier events may be compacted.
+        watcher.position = max(watcher.position, position_of(watcher.first_revision))
         watched.live -= 1
         self._lagging[watcher] = None
 
@@ -366,7 +369,7 @@ class WatchHub:
                         before = revision_of(record) - 1
                         event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
                     events.append(event)
-        within = 0  # the revision that continues after the slice, if any
+        within = 0  # The revision whose events continue after this slice, or 0.
         if following is not None and records and revision_of(records[-1]) == revision_of(following):
             within = revision_of(following)
         shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]] = {}

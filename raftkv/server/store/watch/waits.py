@@ -28,7 +28,7 @@ class WaitAnswer(list[Any]):
 
     @cached_property
     def values(self) -> "WaitAnswer":
-        """The answer to WAIT_VALUES: all keys exist."""
+        """The answer to WAIT_VALUES, which has only the values. All keys must exist."""
         return WaitAnswer((OK, self[1], [kv[-1] for kv in self[2]]))
 
 
@@ -39,7 +39,7 @@ class Condition:
 
     def __init__(self, command: Sequence[Any], name: tuple[Any, ...]) -> None:
         self.command = command
-        self.name = name  # equal for equal conditions
+        self.name = name  # Equal conditions have equal names.
         _, self._until, self._all, self._keys, self._revision = command
         self.records: dict[bytes, bytes | None] = dict.fromkeys(self._keys)
         self.unmet: set[bytes] = set(self._keys)
@@ -88,17 +88,19 @@ class Waits:
 
     def __init__(self) -> None:
         self._mvcc: Mvcc | None = None
-        self._access: Access  # set with the store
+        self._access: Access  # `attach` sets this together with the store.
         self._by_key: dict[bytes, dict[Condition, None]] = {}
-        self._conditions: dict[tuple[Any, ...], Condition] = {}  # by name: those that some wait for
-        # The last condition that held already when a wait began: the revision, its name and the answer.
+        self._conditions: dict[tuple[Any, ...], Condition] = {}  # The conditions that have at least one wait, by name.
+        # A cache of the last condition that was already met when its wait began: the revision, its name and the answer.
         self._last_met: tuple[Revision, tuple[Any, ...], Answer] | None = None
         self.pending: dict[Wait, None] = {}
         self.by_user = Tally()
-        # A heap, with a number so that waits are not compared. Waits that have ended stay in it for a while.
+        # A heap of deadlines. The counter breaks ties, so that waits are never compared. Ended waits are removed
+        # lazily.
         self._deadlines: list[tuple[Milliseconds, int, Wait]] = []
         self._added = 0
-        self._touched: dict[Condition, None] = {}  # by the events of `_revision`, of which more may follow
+        # The conditions that events of `_revision` have changed. More events of that revision may follow.
+        self._touched: dict[Condition, None] = {}
         self._revision: Revision = 0
 
     def __len__(self) -> int:
@@ -201,7 +203,7 @@ class Waits:
         self._touched, self._revision = touched, revision
 
     def forget_answer(self) -> None:
-        """Free the memory of the answer that waits with the same condition share if they begin at the same time."""
+        """Free the cached answer, which is shared by waits that start at the same revision with the same condition."""
         self._last_met = None
 
     def expire(self, now_ms: Milliseconds) -> None:

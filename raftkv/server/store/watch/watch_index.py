@@ -2,7 +2,7 @@
 
 Watchers of the same range share a WatchedRange. A watched single key costs one look-up, and prefixes cost one look-up
 per length in use. All other ranges are in an interval tree. With ten thousand of these, an event costs some
-microseconds, and so does a range that comes or goes.
+microseconds, and so does adding or removing a range.
 """
 
 from random import Random
@@ -21,7 +21,7 @@ _Range = tuple[bytes, bytes | None]
 class WatchedRange:
     """One range with its watchers and the queue of events for the live ones.
 
-    `base`: number of events that were in the queue before.
+    `base`: the number of events that have been cleared from the queue, which is the cursor of its first event.
     """
 
     __slots__ = ("base", "batches", "dirty", "end", "events", "live", "prev_wanted", "size_bytes", "start", "watchers")
@@ -59,8 +59,10 @@ class WatchIndex:
         self._exact: dict[bytes, WatchedRange] = {}
         self._prefixes: dict[int, dict[bytes, WatchedRange]] = {}
         self._ranges: dict[_Range, WatchedRange] = {}
-        self._tree: _Node | None = None  # of these
-        self._random = Random()  # no client can foresee it. What `match` returns does not depend on it
+        self._tree: _Node | None = None  # The interval tree of the ranges in `_ranges`.
+        # The source of the tree's priorities, which clients cannot predict. The result of `match` does not depend on
+        # it.
+        self._random = Random()
 
     def get_or_create(self, start: bytes, end: bytes | None) -> WatchedRange:
         """The WatchedRange from `start` to `end`. `end` None: to the end of all keys."""
@@ -136,7 +138,7 @@ class _Node:
         self.end_max = watched.end  # the greatest end in this subtree; None: to the end of all keys
 
     def update(self) -> None:
-        """After a change of its children."""
+        """Recompute `end_max` after a change of the node's children."""
         end_max = self.watched.end
         for child in (self.left, self.right):
             if child is not None and end_max is not None:
@@ -190,7 +192,7 @@ def _remove(node: _Node | None, key: tuple[bytes, bool, bytes]) -> _Node | None:
 
 
 def _split(node: _Node | None, key: tuple[bytes, bool, bytes]) -> tuple[_Node | None, _Node | None]:
-    """The nodes before the key, and those behind it."""
+    """Split a tree into the nodes before the key and those after it."""
     if node is None:
         return None, None
     if node.key < key:
@@ -203,7 +205,7 @@ def _split(node: _Node | None, key: tuple[bytes, bool, bytes]) -> tuple[_Node | 
 
 
 def _join(before: _Node | None, behind: _Node | None) -> _Node | None:
-    """One tree of two, of which one is entirely before the other."""
+    """Join two trees. All nodes of `before` must sort before those of `behind`."""
     if before is None or behind is None:
         return before or behind
     if before.priority > behind.priority:
