@@ -1,3 +1,4 @@
-"""The replicated state machine on LMDB (docs/contributing/store.md). apply.py changes it, store.py owns it, keyspace.py
-lists the tables.
+"""The replicated state machine on LMDB (docs/contributing/store.md).
+
+store.py owns the state, apply.py changes it, and keyspace/keyspace.py lists its tables.
 """

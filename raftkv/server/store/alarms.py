@@ -2,12 +2,12 @@
 
 Alarms are replicated, so that every member decides alike. The measured size of a store differs between members. A
 member raises and clears its own NOSPACE alarm when its store crosses the quota (replica/system_proposals.py). The
-leader refuses or clears it while a majority has room (replica/space.py). An operator can raise both kinds. Deletes and
-compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as in etcd: a put
-needs space even if its value is smaller than the old one.
+leader rejects or clears that alarm while a majority has free space (replica/space.py). An operator can raise both
+kinds. Deletes and compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as
+in etcd: a put needs space even if its value is smaller than the old one.
 
-RESERVED is allowed during NOSPACE, too, so that work can end. Sizes are not replicated, so the leader limits it before
-it reaches the log (replica/admission.py).
+RESERVED is allowed during NOSPACE, too, so that running work can finish. Sizes are not replicated, so the leader limits
+these commands before they reach the log (replica/admission.py).
 """
 
 from typing import Final

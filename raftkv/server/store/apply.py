@@ -87,7 +87,8 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
     stats = state.mvcc.stats
     txns_before = stats.txns
     for group in groups:
-        # The transactions of hundreds of workers pile up behind a long entry, and then come in one.
+        # Transactions of hundreds of workers can queue up behind a long entry and then arrive in a single entry.
+        # Yielding keeps such an entry from blocking the event loop.
         if stats.txns - txns_before >= TXNS_PER_STEP:
             txns_before = stats.txns
             yield
@@ -104,7 +105,8 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
     state.user, state.auth_revision = user, auth_revision
     if state.auth_enabled:
         refusal = caller_error(state)
-        if refusal is not None:  # checked before the session, so that the client can retry after another login
+        # The user is checked before the session, so that the client can retry after logging in again.
+        if refusal is not None:
             return (yield from _run_some(state, commands, is_system_command, refusal))
     if session_id is None:
         answers: list[Answer] = []
@@ -131,7 +133,7 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
 def _run_some(
     state: State, commands: list[Any], is_allowed: Callable[[Any], bool], refusal: Answer
 ) -> Steps[list[Answer]]:
-    """Run the allowed commands of a group that is refused."""
+    """Run the commands for which `is_allowed` is true, and answer all others with `refusal`."""
     answers: list[Answer] = []
     for command in commands:
         answer = _run(state, command) if is_allowed(command) else refusal
@@ -140,7 +142,7 @@ def _run_some(
 
 
 def _open_session(state: State, session_id: Any, register: bool, ack_below: Any, user: Any) -> StoredSession:
-    """Raises InvalidRequest, SessionExpired or TooManySessions."""
+    """Find or register the session, and renew it. Raises InvalidRequest, SessionExpired or TooManySessions."""
     if type(session_id) is not bytes or len(session_id) != SESSION_ID_BYTES:
         raise InvalidRequest(f"a session id must have {SESSION_ID_BYTES} bytes")
     if type(ack_below) is not int or not 0 <= ack_below <= _INT64_MAX or not (user is None or type(user) is str):
@@ -213,9 +215,9 @@ def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Step
 
 
 def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Command]:
-    """The commands from `start` on that `_put_all` can apply: puts without lease and flags that are allowed.
+    """The consecutive commands from `start` on that `_put_all` can apply: permitted puts without lease and flags.
 
-    Empty if only one command is left: looking would cost more than it saves.
+    The list is empty if only one command is left, because the check would cost more than it saves.
     """
     cluster = state.cluster
     if len(commands) - start < 2 or cluster.alarms:
@@ -237,7 +239,10 @@ def _put_all(state: State, puts: list[Command]) -> list[Answer]:
 
 
 def _sequence_of(command: Any) -> int:
-    """The session sequence of a command. -1 if it is malformed: `_run` refuses it then, and no answer is kept."""
+    """The session sequence number of a command.
+
+    It is -1 for a malformed command. `_run` refuses such a command, and the session keeps no answer for it.
+    """
     if type(command) is list and len(command) > 1 and type(command[1]) is int:
         sequence: int = command[1]
         return sequence
@@ -257,7 +262,7 @@ def _run_steps(state: State, steps: Any) -> Steps[Answer]:
 
 
 def _run(state: State, command: Any) -> Any:
-    """The answer to a command, which is a list, or the steps that lead to it."""
+    """Run a command. Returns its answer (a list), or a generator of steps that returns the answer."""
     try:
         if type(command) is not list or not command or type(command[0]) is not int:
             raise InvalidRequest("a command must be a list that starts with its operation")
@@ -316,9 +321,10 @@ def _txn(state: State, command: Command) -> Steps[Answer]:
 
 
 def _increment(state: State, command: Command) -> Answer:
-    """An existing key keeps its lease, so that a counter is still deleted with its owner.
+    """INCREMENT: add to the decimal number in a key.
 
-    A new key gets the command's.
+    An existing key keeps its lease, so that a counter is still deleted with its owner. A new key gets the lease that
+    the command names.
     """
     validate(command, state.cluster.settings)
     mvcc = state.mvcc
@@ -338,7 +344,7 @@ def _increment(state: State, command: Command) -> Answer:
 
 
 def _append(state: State, command: Command) -> Answer:
-    """Leases are treated as by INCREMENT."""
+    """APPEND: append bytes to the value of a key. Leases are treated as by INCREMENT."""
     settings = state.cluster.settings
     validate(command, settings)
     mvcc = state.mvcc
@@ -372,7 +378,7 @@ def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
 
 
 def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
-    """RESERVED: run the inner write, which an alarm NOSPACE would refuse. The leader has checked the reserve."""
+    """RESERVED: run the inner write even during a NOSPACE alarm. The leader has checked the reserved space."""
     validate(command, state.cluster.settings)
     return _HANDLERS[command[2][0]](state, command[2])
 
@@ -381,14 +387,14 @@ def _take(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     validate(command, settings)
     _check_guards(state.mvcc, command[2])
-    # The session has to keep the answer: a retry would not learn otherwise what was taken.
+    # The answer must be small enough for the session to keep. Otherwise a retry could not tell which keys were taken.
     bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
     taken = yield from operations.take(state.mvcc, command, bytes_max, settings.key_bytes_max)
     return [OK, state.mvcc.finish(), taken]
 
 
 def _check_guards(mvcc: Mvcc, guards: list[Any]) -> None:
-    """Raises FencingTokenStale."""
+    """Raise FencingTokenStale unless each guard key has the given create revision (0: the key is absent)."""
     for key, create_revision in guards:
         record = mvcc.get(key)
         actual = 0 if record is None else create_revision_of(record)

@@ -30,10 +30,10 @@ from raftkv.wire.settings import Settings
 
 PART_SUFFIX: Final = ".part"
 _SHA256_BYTES: Final = 32
-_ALIGNMENT: Final = 512  # of a snapshot saved by an etcd client, without its final hash
+_ALIGNMENT: Final = 512  # An etcd client's snapshot, without its final hash, is a multiple of this size.
 _PIECE_BYTES: Final = 1 << 20
-_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB raises it to the size of the file
-# The offset and the bytes by which the files of each program are recognized.
+_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB enlarges the map to the size of the file.
+# The offset and the magic bytes that identify the files of each archiver.
 _PACKERS: Final = {
     "zip": (0, b"PK\3\4"),
     "gzip": (0, b"\x1f\x8b"),
@@ -48,7 +48,7 @@ _PACKERS: Final = {
 class BackupInfo:
     """The contents of a backup.
 
-    `records`: records of keys (very long keys share one). `size_bytes`: the size of the store's file.
+    `records`: the number of key records (very long keys can share one). `size_bytes`: the size of the store's file.
     """
 
     cluster_id: int
@@ -66,7 +66,7 @@ class BackupInfo:
 class BackupWriter:
     """Writes a backup to PATH.part and renames it when it is complete and durable. It never replaces a file.
 
-    PATH.part is locked meanwhile, so that no other process takes it for the leftover of an attempt that was killed.
+    PATH.part is locked meanwhile, so that no other process mistakes it for the leftover of a killed attempt.
     """
 
     def __init__(self, path: str) -> None:
@@ -74,7 +74,8 @@ class BackupWriter:
         self._path = path
         self._partial = path + PART_SUFFIX
         self._check_free()
-        if not delete_abandoned(self._partial):  # it is not used again, because it could be readable for others
+        # An old partial file is deleted instead of reused, because other users might be able to read it.
+        if not delete_abandoned(self._partial):
             raise ConfigError(f"another process is saving {path}: choose another name")
         self._file: Any = open(self._partial, "xb", opener=private)  # noqa: SIM115 - closed by finish or abandon
         _try_lock(self._file)
@@ -93,7 +94,7 @@ class BackupWriter:
         os.fsync(self._file.fileno())
         self._check_free()
         os.rename(self._partial, self._path)
-        self._file.close()  # only now, because it releases the lock
+        self._file.close()  # Closing releases the lock, so it must follow the rename.
         sync_directory(os.path.dirname(os.path.abspath(self._path)))
 
     def abandon(self) -> None:
@@ -116,7 +117,7 @@ def delete_abandoned(partial: str) -> bool:
     Returns False if it stays, because a process still writes it. Raises OSError.
     """
     with contextlib.suppress(FileNotFoundError):
-        # One of another user cannot be opened, but the owner of the folder may delete it.
+        # Another user's file cannot be opened, but the owner of the directory may still delete it.
         with contextlib.suppress(PermissionError), open(partial, "r+b") as file:
             if not _try_lock(file):
                 return False
@@ -131,7 +132,7 @@ def _try_lock(file: BinaryIO) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        pass  # the file system has no locks, which is no reason to have no backups
+        pass  # The file system does not support locks. The backup proceeds without one.
     return True
 
 
@@ -177,7 +178,7 @@ def _packer_of(file: BinaryIO) -> str:
 
 
 def _is_store_file(file: BinaryIO, total_bytes: int) -> bool:
-    """Whether it is a compact copy of a store, with nothing missing. Its second meta page is the current one."""
+    """Whether the file is a complete, compacted copy of a store. The second meta page of such a copy is current."""
     first = read_meta(os.pread(file.fileno(), META_BYTES, 0))
     second = first and read_meta(os.pread(file.fileno(), META_BYTES, first.page_bytes))
     return second is not None and total_bytes == (second.last_page + 1) * second.page_bytes
@@ -209,12 +210,12 @@ def _hash_bytes(digest: Any, file: BinaryIO, size_bytes: int) -> bool:
 
 
 def inspect(path: str) -> BackupInfo:
-    """Verify a backup and describe its contents. Raises as `verify`."""
+    """Verify a backup and describe its contents. Raises the same errors as `verify`."""
     size_bytes, sha256 = verify(path)
     keyspace = LmdbKeyspace(path, _MAP_BYTES, read_only=True)
     try:
         state, cluster = load_state(keyspace), load_cluster(keyspace, Settings())
-        if not state.applied_index:  # versions up to 0.3.0 saved such files
+        if not state.applied_index:  # Versions up to 0.3.0 could save an empty store.
             raise Corruption(f"{path} is empty: it was saved from a member that had no store. Use another backup")
         return BackupInfo(
             cluster.cluster_id,
@@ -233,7 +234,7 @@ def inspect(path: str) -> BackupInfo:
 
 
 def extract(path: str, target: str) -> None:
-    """Verify a backup and write its store file to `target`, durably. Raises as `verify`."""
+    """Verify a backup and write its store file to `target`, durably. Raises the same errors as `verify`."""
     size_bytes, _ = verify(path)
     with open(path, "rb") as source, open(target, "xb", opener=private) as file:
         shutil.copyfileobj(source, file, _PIECE_BYTES)

@@ -1,7 +1,7 @@
 """Counts the bytes of keys and of history by prefix, in short steps and in bounded memory.
 
-The store changes between the steps, so the figures are approximate under load. The history of a prefix is what its
-events take beyond those of its current keys.
+The store changes between the steps, so the figures are approximate under load. The history of a prefix is the size of
+all its events minus the size of its current records.
 """
 
 import re
@@ -15,15 +15,19 @@ from raftkv.server.store.store import Store
 ITEMS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 1024 * 1024
 PREFIX_BYTES_MAX: Final = 64
-ROOTS_MAX: Final = 1_024  # then the smaller half is counted as `rest`
-BRANCHES_MAX: Final = 16  # a prefix of one part that has more prefixes of two parts is counted as a whole
+ROOTS_MAX: Final = 1_024  # At this many one-part prefixes (roots), the smaller half is merged into `rest`.
+BRANCHES_MAX: Final = 16  # A root with more two-part prefixes (branches) than this is counted as a single prefix.
 
-# The first part of a key, and the second one if a third follows. A key without a separator is its own prefix.
+# Matches the first part of a key, and also the second part if a third follows. A key without a separator is its own
+# prefix.
 _PARTS: Final = re.compile(rb"([/:]*[^/:]*[/:]?)(?:[^/:]*[/:])?")
 
 
 class PrefixUsage(NamedTuple):
-    """`prefix` is None for all that is not listed. A key is counted once, for the longest prefix in the list."""
+    """The usage of one prefix.
+
+    `prefix` is None for the sum of everything that is not listed. A key is counted once, for the longest listed prefix.
+    """
 
     prefix: bytes | None
     keys: int
@@ -47,7 +51,7 @@ class Census:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all is counted."""
+        """Whether all keys and events have been counted."""
         return self._next_position is None
 
     def step(self, store: Store) -> None:
@@ -59,7 +63,8 @@ class Census:
                 counts[0] += 1
                 counts[1] += len(record)
                 if revision_of(record) > self._revision:
-                    counts[2] += len(record)  # the pass over the events ends before it
+                    # The pass over the events stops before this record, so it is counted here.
+                    counts[2] += len(record)
         elif self._next_position is not None:
             events, self._next_position = store.list_events(self._next_position, ITEMS_PER_STEP, BYTES_PER_STEP)
             for event in events:

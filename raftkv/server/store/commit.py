@@ -92,6 +92,8 @@ class CommitJob:
             record = head[key]
             if record is not None:
                 puts.append((key, record))
-            elif not self.overlay.began_without(key):  # as the keys of most locks and claims, which end soon
+            elif not self.overlay.began_without(key):
+                # Only a key that existed before this overlay is in HEAD. One that was both created and deleted here
+                # needs no delete, and most keys of locks and job claims are that short-lived.
                 deletes.append(key)
         return TableChange(HEAD, puts, deletes)

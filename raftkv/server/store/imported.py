@@ -1,7 +1,8 @@
 """Fills an empty keyspace with the state of another store, whose events keep their revisions and versions.
 
 Apply cannot do this, because it numbers the events itself, and a compacted history has gaps. So the events go into an
-overlay as apply would put them there, and the usual commit writes it. new_cluster.py then makes a cluster of the state.
+overlay as apply would put them there, and the usual commit writes it. new_cluster.py then turns the state into a new
+cluster.
 """
 
 from typing import Final, Iterable
@@ -19,7 +20,7 @@ from raftkv.server.store.mvcc.records import DELETE_EVENT, POINTER_BYTES, POSITI
 from raftkv.wire.settings import settings_of
 from raftkv.wire.versions import BCRYPT_FORMAT
 
-# Not 0: the log must begin behind the imported state, so that a member that joins is sent a snapshot of it.
+# The index is not 0: the log must start after the imported state, so that a joining member receives it as a snapshot.
 _INDEX: Final[Index] = 1
 _TERM: Final[Term] = 1
 

@@ -19,11 +19,11 @@ from raftkv.wire.settings import Settings, settings_from
 from raftkv.wire.versions import FIRST_FORMAT
 
 _MEMBERS_MAX: Final = 1000
-_REMOVED_MAX: Final = 1000  # ids of former members; above this number, the oldest are dropped
+_REMOVED_MAX: Final = 1000  # At most this many ids of former members are kept. The oldest are dropped first.
 _NAME_BYTES_MAX: Final = 1024
 _INT64_MAX: Final = 2**63 - 1
 
-OVER_QUOTA: Final = 0  # the kind of alarm that a member raises and clears itself. Clients see it as NOSPACE
+OVER_QUOTA: Final = 0  # The kind of alarm that a member raises and clears itself. Clients see it as NOSPACE.
 
 
 class Cluster:
@@ -33,11 +33,12 @@ class Cluster:
         self.cluster_id = 0
         self.cluster_name = ""
         self.settings = settings
-        self.format = FIRST_FORMAT  # of the store (wire/versions.py)
+        self.format = FIRST_FORMAT  # The format version of the store (wire/versions.py).
         self.members: dict[NodeId, dict[str, Any]] = {}
         self.removed: dict[NodeId, None] = {}  # ids of former members, in the order of their removal
-        self.alarms: set[tuple[int, int]] = set()  # member id and kind: OVER_QUOTA, or one that an operator raises
-        self.downgrade = ""  # the announced version, or empty
+        # Pairs of member id and alarm kind. The kind is OVER_QUOTA, or one that an operator has raised.
+        self.alarms: set[tuple[int, int]] = set()
+        self.downgrade = ""  # The target version of an announced downgrade, or empty.
         self.configuration = b""  # data of the last applied ENTRY_CONFIGURATION; empty before the first one
 
     def create(self, command: Command) -> None:
@@ -112,7 +113,7 @@ class Cluster:
         self._remove(command[2])
 
     def set_alarm(self, command: Command) -> None:
-        """SET_ALARM: a member's store is over its quota or no longer.
+        """SET_ALARM: record whether a member's store is over its quota.
 
         Ignored for a removed member. Raises InvalidRequest.
         """
@@ -129,7 +130,7 @@ class Cluster:
         return sorted(node_id for node_id, kind in self.alarms if kind == OVER_QUOTA)
 
     def operator_alarms(self) -> list[tuple[int, int]]:
-        """Member id and kind of the other alarms, sorted."""
+        """Member id and kind of each alarm that an operator has raised, sorted."""
         return sorted(alarm for alarm in self.alarms if alarm[1] != OVER_QUOTA)
 
     def alarm_names(self, kind: int) -> list[str]:
@@ -157,14 +158,14 @@ class Cluster:
         return was_raised
 
     def announce_downgrade(self, target: str) -> bool:
-        """A valid DOWNGRADE command. Returns False if one is announced already, or if there is none to cancel."""
+        """Apply a valid DOWNGRADE. Returns False if a downgrade is already announced, or there is none to cancel."""
         if bool(target) == bool(self.downgrade):
             return False
         self.downgrade = target
         return True
 
     def name_of(self, node_id: int) -> str:
-        """For messages about alarms, which may be raised for any number."""
+        """The member's name for messages, or else its id in hex: an alarm may be raised for an id that is no member."""
         member = self.members.get(node_id)
         return (member["name"] if member is not None else "") or f"{node_id:x}"
 
@@ -173,7 +174,8 @@ class Cluster:
         self.configuration = data
         configuration = decode_configuration(data)
         present = configuration.members() | configuration.learners_next
-        for node_id in sorted(self.members):  # not in insertion order, which a snapshot does not keep
+        # The ids are sorted because a snapshot does not preserve the insertion order.
+        for node_id in sorted(self.members):
             record = self.members[node_id]
             if node_id in present:
                 record["pending"] = False
@@ -208,7 +210,7 @@ class Cluster:
         """The record as bytes, the same on every member. The digest covers them."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
         raised = self.operator_alarms()
-        # Items of later versions are absent until they are needed, so that older members have the same bytes.
+        # Fields that later versions added are omitted until they are used, so that older members pack the same bytes.
         later: list[Any] = []
         if self.format > FIRST_FORMAT:
             later = [raised, self.downgrade, self.format]
@@ -261,10 +263,10 @@ def _member(
         "address": client_address,
         "peer_address": peer_address,
         "version": version,
-        "priority": 0,  # for leadership
+        "priority": 0,  # The member's priority for leadership.
         "incarnation": incarnation,
-        "pending": pending,  # recorded, but in no configuration yet
-        "wants_vote": False,  # will be promoted to a voter when it has caught up
+        "pending": pending,  # True while the node is recorded but not yet in a configuration.
+        "wants_vote": False,  # True if the node is to be promoted to a voter once it has caught up.
     }
 
 

@@ -23,7 +23,7 @@ CLUSTER_KEY: Final = b"cluster"
 class StoredState:
     """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
 
-    format: int = FIRST_FORMAT  # that of the cluster record; older versions look for it here
+    format: int = FIRST_FORMAT  # A copy of the format in the cluster record. Older versions read it from here.
     applied_index: Index = 0
     applied_term: Term = 0
     revision: Revision = 1
@@ -42,7 +42,7 @@ def load_state(keyspace: Keyspace) -> StoredState:
 
 
 def unpack_state(data: bytes | None) -> StoredState:
-    """The state in a record; without one, that of an empty store. Raises as `load_state` does."""
+    """Decode the state record. None gives the state of an empty store. Raises the same errors as `load_state`."""
     if data is None:
         return StoredState()
     try:
@@ -57,6 +57,6 @@ def unpack_state(data: bytes | None) -> StoredState:
 
 
 def load_cluster(keyspace: Keyspace, settings: Settings) -> Cluster:
-    """The cluster as last committed. If there is none yet: one without an identity, with the given settings."""
+    """The cluster record as last committed. If there is none, a record with the given settings and no id."""
     data = keyspace.get(META, CLUSTER_KEY)
     return Cluster(settings) if data is None else unpack_cluster(data)

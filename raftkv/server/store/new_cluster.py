@@ -3,8 +3,8 @@
 The new cluster has one member and a new id, so that members of the old cluster are not accepted. Its revision is
 above any that an earlier cluster can have reached, and everything before is compacted. So no watch continues with a
 gap, and no fencing token is given out twice. Sessions are deleted, because the answers that they keep may not match the
-recovered data, and leases are marked as restored. Only a state that has all writes of the old cluster may keep its
-revision, and its leases as they are.
+recovered data, and leases are marked as restored. The revision and the leases may stay unchanged only if the state
+contains all writes of the old cluster.
 """
 
 from typing import Final, Mapping
@@ -39,12 +39,14 @@ def reset_to_new_cluster(
     replaced_revision: Revision = 0,
     now_us: int = 0,
 ) -> None:
-    """Make the committed state of `keyspace` that of a new cluster with one member, durably.
+    """Durably turn the committed state of `keyspace` into that of a new cluster with one member.
 
-    No other code may use it meanwhile. `settings` are used only if the state has none. `address` is the member's peer
-    address. Without `keep_users` all users and roles are deleted, and authentication is off. `at_least` raises those
-    limits of the cluster that are lower. Raises InvalidRequest if `raftkv limits set` would refuse that.
-    `replaced_revision` is that of the data that this state replaces, and `now_us` the time since 1970.
+    No other code may use the keyspace meanwhile. `settings` are used only if the state has none. `address` is the
+    member's peer address. Without `keep_users`, all users and roles are deleted and authentication is off. `at_least`
+    gives minimum values for limits of the cluster. `replaced_revision` is the revision of the data that this state
+    replaces. `now_us` is the Unix time in microseconds.
+
+    Raises InvalidRequest if `raftkv limits set` would refuse the limits that `at_least` increases.
     """
     state = load_state(keyspace)
     cluster = load_cluster(keyspace, settings)
@@ -55,8 +57,8 @@ def reset_to_new_cluster(
     leases = load_leases(keyspace)
     if not keeps_revision:
         state.revision = state.compact_revision = _beyond(max(state.revision, replaced_revision), now_us)
-        # Lease ids are derived from the index. With the old one, a new lease would get the id of one that was granted
-        # after the backup, whose holder could then renew it.
+        # Lease ids are derived from the log index. With the old index, a new lease could get the id of a lease that was
+        # granted after the backup. The holder of that old lease could then renew the new one.
         state.applied_index = _beyond(state.applied_index, now_us)
         leases.mark_as_restored()
     cluster.reset_to_new_cluster(
@@ -84,7 +86,8 @@ def reset_to_new_cluster(
 def _beyond(known: int, now_us: int) -> int:
     """A revision or index that no earlier cluster has reached, given the highest one that is known.
 
-    Other clusters may have been made from the same data, and may have left no trace. Each of them began at its own
-    time in microseconds, and has counted more slowly than the clock since. A clock that is behind the data is wrong.
+    Other clusters may have been created from the same data without leaving a trace in it. Each of them started counting
+    at its creation time in microseconds, and counts more slowly than the clock. So the current time is above all their
+    numbers. A clock that is behind `known` is wrong, and a fixed step is added instead.
     """
     return now_us if now_us > max(known, REVISION_STEP) else known + REVISION_STEP

@@ -1,7 +1,7 @@
-"""What the roles that have a quota use of it.
+"""Tracks how much of its quotas each role uses.
 
-The quotas are replicated (auth/users.py). The use is derived from the state by each member, and apply never reads it:
-the leader refuses writes before it proposes them (replica/shares.py).
+The quotas are replicated (auth/users.py). Each member derives the usage from its state, and apply never reads it.
+Instead, the leader refuses writes over a quota before it proposes them (replica/shares.py).
 """
 
 from typing import Final, Hashable, Sequence
@@ -17,7 +17,7 @@ KEYS_PER_STEP: Final = 512
 
 
 class QuotaUse:
-    """The use by role. `update` must be called after each change of users and roles."""
+    """The quota usage of each role. `update` must be called after each change of users and roles."""
 
     def __init__(self, auth: Auth, mvcc: Mvcc, pool_requests: Tally) -> None:
         self._auth = auth
@@ -56,17 +56,17 @@ class QuotaUse:
         """Count some of the keys that existed before their quota, or before this store was opened."""
         mvcc = self._mvcc
         if self.uncounted and not mvcc.is_applying:
-            size = self.uncounted.pop(0)  # in turn, so that a small role does not wait for a large one
+            size = self.uncounted.pop(0)  # The roles take turns, so that a small role does not wait for a large one.
             size.step(lambda start, end: mvcc.scan(start, end, None, KEYS_PER_STEP))
             if size.resume is not None:
                 self.uncounted.append(size)
 
     def roles_of(self, user: str | None) -> Sequence[str]:
-        """The roles whose quotas hold for a user. None do for a user with the role root."""
+        """The roles whose quotas apply to a user. No quota applies to a user with the role root."""
         return self._roles_of.get(user, ())
 
     def used(self, role: str, kind: str) -> int:
-        """What a role uses of a quota that it has. While its keys are being counted, the bytes found so far."""
+        """A role's usage of one of its quotas. While its keys are being counted, this is the bytes found so far."""
         return self._sizes[role].size_bytes if kind == QUOTA_BYTES else self._tallies[kind].by_role.get(role, 0)
 
     def covers(self, role: str, key: bytes) -> bool:
@@ -79,7 +79,7 @@ class QuotaUse:
 
     def report(self, role: str) -> dict[str, list[int | None]]:
         """The limit and the use of each quota of a role, as ROLE_GET answers them."""
-        self.step()  # a few keys are counted at once
+        self.step()  # One step is enough to finish counting a role with few keys.
         found: dict[str, list[int | None]] = {}
         for kind, limit in self._auth.quotas[role].items():
             is_known = kind != QUOTA_BYTES or self._sizes[role].resume is None

@@ -18,7 +18,7 @@ from raftkv.wire.commands import FAILED, Answer
 from raftkv.wire.settings import Settings
 
 SMALL_ANSWER_BYTES: Final = 64  # answers up to this size contain no keys and values, and are never dropped
-FAILURE_BYTES: Final = 256  # the size that counts for any failure
+FAILURE_BYTES: Final = 256  # Every failure counts with this size (see `answer_bytes`).
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
@@ -28,7 +28,7 @@ def _pack(items: Any) -> bytes:
     return packed
 
 
-# Making a packer takes longer than packing most answers. Other threads must not use this one.
+# Creating a packer takes longer than packing most answers, so apply reuses this one. Other threads must not use it.
 _pack_in_apply: Final = msgpack.Packer(autoreset=True, use_bin_type=True).pack
 
 SessionState = tuple[int, int, str | None, list[tuple[int, Answer | None]]]
@@ -53,7 +53,8 @@ class StoredSession:
         if ack_below <= self.ack_below:
             return
         if ack_below - self.ack_below >= len(answers) and max(answers, default=0) < ack_below:
-            # All of them, as under load: this takes a tenth of the time of the loop.
+            # All answers are acknowledged, which is usual under load. Clearing takes a tenth of the time of the loop
+            # below.
             answers.clear()
             self.large.clear()
             self.answer_bytes = 0
@@ -105,13 +106,13 @@ class StoredSession:
         return len(sequences) == 1 or len(set(sequences)) == len(sequences)
 
     def keep_small(self, sequences: list[int], answers: list[Answer]) -> None:
-        """Keep answers of at most SMALL_ANSWER_BYTES to new writes."""
+        """Keep the answers to new writes. Each answer must have at most SMALL_ANSWER_BYTES."""
         kept = self.answers
         for sequence, answer in zip(sequences, answers, strict=True):
             kept[sequence] = answer
 
     def state(self) -> SessionState:
-        """A copy for the commit thread, which packs it. Answers never change."""
+        """A copy of the session for the commit thread to pack. The answers are shared, because they never change."""
         return self.ack_below, self.deadline_ms, self.user, list(self.answers.items())
 
 
@@ -138,7 +139,7 @@ class Sessions:
         return session
 
     def renew(self, session_id: bytes, session: StoredSession, now_ms: Milliseconds, settings: Settings) -> None:
-        """Extend a session to a whole TTL from now, in replicated time."""
+        """Extend a session to a full TTL from now, in replicated time."""
         assert self.by_id[session_id] is session, "the session exists"
         session.deadline_ms = now_ms + settings.session_ttl_ms
         self.by_id.move_to_end(session_id)
@@ -171,7 +172,7 @@ class Sessions:
     def take_changes(self) -> tuple[list[tuple[bytes, SessionState]], list[bytes]]:
         """The sessions that a commit must write, and the ids that it must delete.
 
-        Sorted, because sets have no order.
+        Both lists are sorted, so that the result does not depend on the order of a set.
         """
         changed: list[tuple[bytes, SessionState]] = []
         gone: list[bytes] = []

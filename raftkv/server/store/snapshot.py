@@ -23,7 +23,7 @@ from raftkv.server.support.checksums import crc32
 from raftkv.wire.settings import Settings
 
 _PIECE_BYTES: Final = 1024 * 1024
-_COPY_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB raises it to the size of the file
+_COPY_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB enlarges the map to the size of the file.
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ def write(source: str | Keyspace, target_path: str) -> SnapshotFile:
             finally:
                 closed.close()
         source = keyspace
-    Path(target_path).unlink(missing_ok=True)  # left over from a crash
+    Path(target_path).unlink(missing_ok=True)  # A crash may have left this file behind.
     try:
         source.copy(target_path)
         state, configuration = _read_state(source, target_path)
@@ -105,7 +105,8 @@ class SnapshotReceiver:
     def __init__(self, directory: str, meta: SnapshotMeta) -> None:
         self.meta = meta
         self.path = os.path.join(directory, part_name(meta))
-        self._checksum: int | None = 0  # of the received chunks; None if an earlier process has written a part
+        # The CRC of the chunks received so far. It is None if an earlier process wrote a part of the file.
+        self._checksum: int | None = 0
         try:
             self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._next_offset = os.fstat(self._file).st_size
@@ -186,7 +187,10 @@ class InstallDisk(Protocol):
 
 
 class _OsDisk:
-    """Opens the directory first: after the rename, nothing may fail for lack of a descriptor. Raises OSError."""
+    """The real disk operations. Raises OSError.
+
+    The directory is opened in advance, so that nothing after the rename can fail for lack of a file descriptor.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = os.open(directory or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -219,7 +223,9 @@ def install(received_path: str, store_path: str, disk: InstallDisk | None = None
     try:
         disk = disk if disk is not None else _OsDisk(os.path.dirname(store_path))
         disk.sync_file(received_path)
-        remove_lock_file(store_path)  # before the rename, too, in case this process ends between the two
+        # The lock file is also removed before the rename, in case the process ends between the rename and the second
+        # removal.
+        remove_lock_file(store_path)
         remove_sums(store_path)
         disk.rename(received_path, store_path)
         remove_lock_file(store_path)
@@ -231,9 +237,9 @@ def install(received_path: str, store_path: str, disk: InstallDisk | None = None
 def replace(copy: LmdbKeyspace, store_path: str, disk: InstallDisk | None = None) -> None:
     """Rename an open, durable copy of the store to the store's path.
 
-    The old store stays open and usable without a path. One rename switches, as in `install`. `copy.path` shows whether
-    it has happened. The lock file is renamed too, because other processes that open the store must share it. Raises
-    NoSpace or DiskFailure.
+    The old store stays open and usable without a path. As in `install`, a single rename switches the stores.
+    `copy.path` shows whether that rename has happened. The lock file is renamed too, because other processes that open
+    the store must share it. Raises NoSpace or DiskFailure.
     """
     copy_path = copy.path
     try:

@@ -1,4 +1,4 @@
-"""A set of byte strings that stays in order, so that nobody has to sort a large one in one step.
+"""A set of byte strings that stays in order, so that a large set never has to be sorted in one step.
 
 It is a list of short sorted blocks. Adding or removing a key moves only the keys of one block.
 """
@@ -31,7 +31,7 @@ class SortedKeys(MutableSet[bytes]):
     __slots__ = ("_blocks", "_count")
 
     def __init__(self) -> None:
-        self._blocks: list[list[bytes]] = []  # none is empty
+        self._blocks: list[list[bytes]] = []  # No block is empty.
         self._count = 0
 
     def __len__(self) -> int:
@@ -50,7 +50,8 @@ class SortedKeys(MutableSet[bytes]):
             blocks.append(_new_block([value]))
             self._count = 1
             return
-        number = bisect_left(blocks, value, 0, len(blocks) - 1, key=_last)  # the last block takes what follows all
+        # A key that is greater than all others goes into the last block.
+        number = bisect_left(blocks, value, 0, len(blocks) - 1, key=_last)
         block = blocks[number]
         position = bisect_left(block, value)
         if position < len(block) and block[position] == value:

@@ -55,7 +55,7 @@ class State:
         self.access = Access(auth, mvcc.leases, PoolRights(pools, cluster))
         self.quota_use = QuotaUse(auth, mvcc, pools.counts.tally)
         self.auth_enabled = auth.enabled
-        self.user: Any = None  # of the write group that is being applied
+        self.user: Any = None  # The user of the write group that is being applied.
         self.auth_revision: Any = 0
         self.clock_ms = clock_ms
         self.index: Index = 0
@@ -67,11 +67,11 @@ class State:
         self._adopt_settings()
 
     def user_and_tenant(self, command: Command) -> tuple[str, str]:
-        """The owner and the tenant of a request of a pool in the current group. Raises PermissionDenied."""
+        """The owner and the tenant of a pool request in the current write group. Raises PermissionDenied."""
         return user_and_tenant(self, command)
 
     def change_cluster(self) -> None:
-        """The cluster record has changed: commit it, add it to the digest, and use its settings."""
+        """Note a change of the cluster record: mark it for the commit, add it to the digest, and adopt its settings."""
         self.cluster_changed = True
         self.effects.append(self.cluster.pack())
         self._adopt_settings()
@@ -79,7 +79,7 @@ class State:
     def upgrade_format(self, store_format: int) -> None:
         """Give the store at least this format (wire/versions.py).
 
-        A command of the version that brought the format calls this when it can no longer be refused.
+        A command that needs the format calls this once all its checks have passed.
         """
         if self.cluster.format < store_format:
             self.cluster.format = store_format

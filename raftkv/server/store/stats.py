@@ -1,4 +1,4 @@
-"""Counters for metrics. Nothing is decided by them."""
+"""Counters for metrics. No decision depends on them."""
 
 from dataclasses import dataclass
 

@@ -54,8 +54,10 @@ Cursor: TypeAlias = RangeCursor | CreationCursor | TxnCursor
 
 _SUMMARY: Final = struct.Struct(">QQQQ")
 _RELEASED_PER_ENTRY: Final = 1024
-_UNSORTED_MAX = 4096  # keys of the overlay; sorting these takes about a millisecond
-_STEPS_AT_END: Final = 4  # reporting an event takes less time than applying it, and most entries need no second step
+_UNSORTED_MAX = 4096  # The overlay's new keys are sorted when there are this many. That takes about a millisecond.
+# The last step of an entry may report this many times `keys_per_step` events. Reporting an event is faster than
+# applying it, so most entries need no second step.
+_STEPS_AT_END: Final = 4
 _SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
 
 
@@ -75,32 +77,35 @@ class Store:
         self.access: Final = self._state.access  # checks permissions against the applied state
         self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
         self.history: Final = HistorySizes(mvcc)
-        # For the leader's shares and quotas (replica/shares.py). Read-only for callers.
+        # The leader reads these three to enforce shares and quotas (replica/shares.py). Callers must not change them.
         self.sessions: Final = self._state.sessions
         self.pools: Final = pools
         self.quota_use: Final = self._state.quota_use
         self.keyspace = keyspace
         self._limits = limits
         self.limits_in_force = LimitsInForce(limits, cluster.settings)
-        """This member's limits with those of the cluster. It is the same object until they change."""
+        """This member's limits combined with the cluster's. The object is replaced only when they change."""
         self.applied_index: Index = stored.applied_index
-        self.applied_term: Term = stored.applied_term  # of the last applied entry
+        self.applied_term: Term = stored.applied_term  # The term of the last applied entry.
         self._durable_applied_index: Index = stored.applied_index
         self.digest = stored.digest
         """A checksum over all changes so far.
 
         Two members with the same applied index and different digests have diverged.
         """
-        self._job: CommitJob | None = None  # returned by start_commit and not finished yet
-        self._retired: deque[Overlay] = deque()  # committed; their memory is released in steps
-        self._steps: Steps[list[list[Answer]]] | None = None  # of an entry that is applied in part
-        self.is_applying = False  # there is such an entry. Nobody may read, because commands are atomic
-        self.on_step: Callable[[Entry, float], None] | None = None  # after each step of apply, with its seconds
+        self._job: CommitJob | None = None  # The job that start_commit has returned, until it is finished.
+        self._retired: deque[Overlay] = deque()  # Committed overlays whose memory is being released in steps.
+        self._steps: Steps[list[list[Answer]]] | None = None  # The remaining steps of a partly applied entry.
+        # True while an entry is partly applied. The store must not be read then, because commands are atomic.
+        self.is_applying = False
+        # Called after each step of apply, with the entry and the step's duration in seconds.
+        self.on_step: Callable[[Entry, float], None] | None = None
         self._watches: WatchHub | None = None
-        self._cursors: WeakSet[Cursor] = WeakSet()  # of ranges that are read in part
+        self._cursors: WeakSet[Cursor] = WeakSet()  # The cursors of reads that are in progress.
         self._compaction = Compaction(keyspace, stored.compact_revision)
         self._freezing_compact_revision: Revision = stored.compact_revision
-        self._failed: CommitJob | None = None  # found no disk space; start_commit returns it again
+        # A job that failed for lack of disk space. start_commit returns it again.
+        self._failed: CommitJob | None = None
 
     @classmethod
     def open(cls, keyspace: Keyspace, limits: Limits, *, keys_per_step: int = KEYS_PER_STEP) -> "Store":
@@ -181,7 +186,7 @@ class Store:
     def has_room(self) -> bool:
         """False while the uncommitted data exceeds its limit. No more writes may be accepted then.
 
-        An entry that is applied in part is always finished, because nothing can be committed before.
+        It is always True during a partly applied entry, because no commit can free memory until that entry is finished.
         """
         if self._steps is not None:
             return True
@@ -208,7 +213,7 @@ class Store:
 
     @property
     def expected_size_bytes(self) -> int:
-        """About what `db_size_in_use_bytes` will be when all that is applied is committed."""
+        """An estimate of `db_size_in_use_bytes` once everything that is applied has been committed."""
         frozen = self._mvcc.frozen
         return (
             self.keyspace.used_bytes() + self._mvcc.active.growth_bytes + (0 if frozen is None else frozen.growth_bytes)
@@ -268,7 +273,7 @@ class Store:
         return self._state.pools.deadline_ms
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """Whether a request of a pool belongs to another user. For one without an owner, its tenant decides."""
+        """Whether a pool request belongs to another user. If the request has no owner, its tenant decides."""
         request = self._state.pools.requests.get(request_id) if self.auth.enabled else None
         if request is None:
             return False
@@ -290,9 +295,10 @@ class Store:
                 return answers
 
     def apply_step(self, entry: Entry) -> list[list[Answer]] | None:
-        """As `apply`, for a few milliseconds. None: there is more to do, so call it again with the same entry.
+        """Like `apply`, but stop after a few milliseconds.
 
-        Until then the store must not be read, see `is_applying`.
+        Returns None if the entry is not finished: call it again with the same entry. Until the entry is finished, the
+        store must not be read (see `is_applying`).
         """
         began_s = perf_counter()
         answers: list[list[Answer]] | None = None
@@ -327,7 +333,7 @@ class Store:
             )
         yield from self._finish_entry(entry)
         if len(self._mvcc.active.unsorted) >= _UNSORTED_MAX:
-            self._mvcc.active.sort_keys()  # so that no later range has to sort many at once
+            self._mvcc.active.sort_keys()  # Sorting now keeps a later range from having to sort many keys at once.
         if self._retired:
             self.release_committed(_RELEASED_PER_ENTRY)
         return answers
@@ -373,8 +379,8 @@ class Store:
     def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
         """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`.
 
-        Returns the answers and that size. It stops at any other command, and at a key that is not valid: `read` says
-        why.
+        Returns the answers and that size. It stops at any other command and at an invalid key, for which `read` raises
+        the error.
         """
         mvcc = self._mvcc
         answers: list[Answer] = []
@@ -397,7 +403,8 @@ class Store:
     def read(self, command: Command, now_ms: Milliseconds = 0) -> Answer:
         """Answer any read in one step. A range that may be large needs `range_cursor` instead.
 
-        `now_ms`: the replicated time, if it is known to be later than the last entry, for the durations in pools.
+        `now_ms` is the current replicated time, if it is known to be later than that of the last entry. Reads of pools
+        count durations up to it.
 
         Raises InvalidRequest or a subclass, FutureRevision, Compacted, UserNotFound, RoleNotFound, PoolNotFound or
         PoolRequestNotFound.
@@ -456,7 +463,7 @@ class Store:
 
     @property
     def keys_scanned(self) -> int:
-        """How many keys all ranges have gone through. It differs between members."""
+        """The number of keys that all ranges have scanned so far. It differs between members."""
         return self._mvcc.keys_scanned
 
     def ordered_ranges(self) -> list[OrderedRange]:
@@ -473,7 +480,7 @@ class Store:
         return self._mvcc.scan(start, None, None, items_max)
 
     def list_events(self, position: bytes, events_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
-        """The next events that take space, compacted or not, and the position to continue at (None at the end)."""
+        """The next stored events, even compacted ones, and the position to continue at (None at the end)."""
         return read_events(self._mvcc, position, events_max, bytes_max)
 
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
@@ -489,7 +496,7 @@ class Store:
         return hash_piece(self._mvcc, revision, place)
 
     def behind_new_keys(self, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
-        """The place of a piece with older keys: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
+        """Skip keys created after `created_after`: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
         return behind_new_keys(self._mvcc, revision, place, created_after)
 
     # Commit.
@@ -499,8 +506,8 @@ class Store:
 
         Returns a job for the commit thread, or None if there is nothing to commit.
 
-        There is at most one job at a time: also None until the last one was passed to `finish_commit`, and while an
-        entry is applied in part. A job that found no disk space is returned again.
+        The result is also None while an entry is partly applied, and until the previous job has been passed to
+        `finish_commit`. A job that found no disk space is returned again.
         """
         if self._job is not None or self._steps is not None:
             return None
@@ -552,12 +559,12 @@ class Store:
 
     @property
     def compaction(self) -> Compaction:
-        """Removes compacted history from disk. Call its `step` between other work while it has some."""
+        """The compaction, which removes old history from disk. Call its `step` between other work while `has_work`."""
         return self._compaction
 
     @property
     def compaction_wants_commit(self) -> bool:
-        """Whether freeing space waits for a commit: of its changes, or of the revision that it may start with."""
+        """Whether compaction waits for a commit, either of its own changes or of a new compacted revision."""
         return self._compaction.wants_commit or self._mvcc.compact_revision > self._freezing_compact_revision
 
     def _stored_state(self) -> StoredState:

@@ -1,24 +1,30 @@
 """Counts how much of a limited resource each holder has, and decides whether a holder has used up its share.
 
-A share is a part of what the other holders leave. So it needs no configuration, one holder alone can use most of a
-limit, and something is always left for the next one.
+A holder's share is a percentage of what the other holders do not use. So it needs no configuration, one holder alone
+can use most of a limit, and something is always left for the next one.
 """
 
 from typing import Final, Hashable, Mapping, Sequence
 
 SHARE_PERCENT: Final = 80
 LAST_PERCENT: Final = 10
-"""The end of a limit, which is for holders that have little."""
+"""This last part of a limit is reserved for holders that use little."""
 LAST_SHARE_PERCENT: Final = 20
 
 
 def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
-    """Whether a holder that has `own` may get no more, while `free` is left of the limit. The last is for a new one."""
+    """Whether a holder that uses `own` has reached its share, while `free` is left of the limit.
+
+    The last free unit is reserved for a holder that uses nothing yet.
+    """
     return own > 0 and (free <= 1 or 100 * own >= percent * (own + free))
 
 
 def is_over_last_share(own: int, free: int, limit: int) -> bool:
-    """Whether a holder has too much to get more of the end of a limit. Without this, three holders can use it up."""
+    """Whether a holder uses too much to get any of the last LAST_PERCENT of a limit.
+
+    Without this rule, three holders could exhaust the limit.
+    """
     return 100 * free <= LAST_PERCENT * limit and is_over_share(own, free, LAST_SHARE_PERCENT)
 
 
@@ -28,7 +34,7 @@ def share_text(holder: str, own: int, what: str, limit_name: str, limit: int) ->
 
 
 class Tally:
-    """Amounts by holder. `by_role` sums those of users, for the roles that `group_by` has named."""
+    """Amounts by holder. `by_role` has the sum over the users of each role that was passed to `group_by`."""
 
     __slots__ = ("_amounts", "_roles_of", "by_role", "total")
 
@@ -46,7 +52,7 @@ class Tally:
         return max((holder for holder in self._amounts if isinstance(holder, str)), key=self.of, default=None)
 
     def add(self, holder: Hashable, amount: int) -> None:
-        """Count an amount, which may be negative. None and "" are no holders: anonymous clients, and members."""
+        """Add an amount, which may be negative. Anonymous clients and members (None or "") are not counted."""
         if not holder:
             return
         self.total += amount
