@@ -31,10 +31,11 @@ async def test_it_is_counted_once(cluster, new):
     first, second, third = new(), new(), new()
     entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]
     await present(cluster, 2)
+    observer = cluster.connect()
     for _ in range(3):
-        lost = first._kv._kv_engine._dispatcher.newest_lease
+        leases = {*await observer.leases()}
         cut_off(first)
-        while first._kv._kv_engine._dispatcher.newest_lease is lost:
+        while {*await observer.leases()} <= leases:  # until it has a new lease
             await asyncio.sleep(0)
         for _ in range(50):
             await asyncio.sleep(0)

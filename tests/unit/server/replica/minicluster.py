@@ -107,6 +107,7 @@ class Member:
     def __init__(self, cluster: "MiniCluster", node_id: int, limits: Limits) -> None:
         self.cluster = cluster
         self.node_id = node_id
+        self.version = "1"
         self.diverged: Diverged | None = None
         self.journal = HandJournal()
         self.storage = MemoryStorage(limits)
@@ -122,7 +123,15 @@ class Member:
             bootstrap=BootstrapRecord(
                 9, "mini", [(i, f"n{i}", f"n{i}:2380") for i in cluster.ids], settings_of(limits)
             ),
-            own_record=lambda: [node_id, f"n{node_id}", node_id, f"n{node_id}:2379", f"n{node_id}:2380", "1", 0],
+            own_record=lambda: [
+                node_id,
+                f"n{node_id}",
+                node_id,
+                f"n{node_id}:2379",
+                f"n{node_id}:2380",
+                self.version,
+                0,
+            ],
             first_read_context=node_id * 1_000_000,
             draw_id=iter(range(100 + node_id, 10_000, 10)).__next__,
         )

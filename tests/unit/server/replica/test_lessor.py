@@ -82,8 +82,8 @@ def fail_over(cluster: MiniCluster, leader: Member) -> Member:
     return successor
 
 
-def entries_of(member: Member, operation: int) -> list[Any]:
-    """The commands of a kind that the journal of a member was given."""
+def entries_of(member: Member, *operations: int) -> list[Any]:
+    """The commands of these kinds that the journal of a member was given, in the order of the log."""
     found = []
     for _, entries, _ in member.journal.saves:
         for entry in entries:
@@ -93,7 +93,7 @@ def entries_of(member: Member, operation: int) -> list[Any]:
                 _, groups = decode_batch(entry.data)
             except Exception:
                 continue
-            found += [command for group in groups for command in group[5] if command[0] == operation]
+            found += [command for group in groups for command in group[5] if command[0] in operations]
     return found
 
 
@@ -409,12 +409,12 @@ def test_proposals_of_the_lessor_go_before_queued_writes(cluster: MiniCluster, l
         cluster.settle()
     sink = ask(leader, [KEEP_ALIVE, [7]])
     cluster.settle()
-    waiting_writes = leader.service._write_queue
-    assert len(waiting_writes) == 4
-    assert waiting_writes._groups[0].commands[0][0] == CHECKPOINT_LEASES
+    logged = len(entries_of(leader, PUT, CHECKPOINT_LEASES))
     for member in cluster.members.values():
         member.journal.automatic = True
     cluster.settle()
+    queued = entries_of(leader, PUT, CHECKPOINT_LEASES)[logged:]
+    assert [command[0] for command in queued] == [CHECKPOINT_LEASES, PUT, PUT, PUT]
     assert len(sink.answers) == 1
 
 
@@ -526,9 +526,11 @@ def test_leases_end_while_others_are_checkpointed_all_the_time(
 def test_the_answer_to_a_proposal_of_an_earlier_term_is_ignored(cluster: MiniCluster, leader: Member):
     grant(cluster, leader)
     cluster.pass_time(TTL_MS // 2 - 100)
+    assert not entries_of(leader, CHECKPOINT_LEASES)
     cluster.cut = {leader.node_id}
     cluster.pass_time(300)
-    assert leader.service._lessor._proposal_kind == lessor.CHECKPOINT
+    assert len(entries_of(leader, CHECKPOINT_LEASES)) == 1
+    assert leader.raft.commit_index < leader.raft.log.last_index, "the checkpoint is proposed, and has no answer yet"
     cluster.pass_time(5000)
     cluster.cut = set()
     successor = cluster.elect()

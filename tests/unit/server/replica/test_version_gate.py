@@ -65,9 +65,7 @@ def upgraded(monkeypatch: pytest.MonkeyPatch) -> MiniCluster:
 
 def say(cluster: MiniCluster, node_id: int, version: str) -> None:
     """From now on that member runs this version; it tells the log by itself."""
-    record = cluster.members[node_id].service._system_proposals._own_record()
-    record[5] = version
-    cluster.members[node_id].service._system_proposals._own_record = lambda: record
+    cluster.members[node_id].version = version
 
 
 def write(member: Member, *operations: int) -> ResponseRecorder:

@@ -14,7 +14,7 @@ from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
-from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY
+from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY, POOLS
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from tests.unit.server.store.stores import UPGRADE_FORMAT
 from tests.unit.server.store.test_pool_schedule import arranged, request, running
@@ -115,7 +115,8 @@ def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
     if held * (len(tenants) + weight) >= 16:
         if any(one.id == "wide" or bench.token("wide") for one in islice(ended, 20)):
             return
-        assert bench.store._state.pools.requests.lines["gpus"].used["gpu"] >= 15, "the others use the pool meanwhile"
+        (pool,) = bench.store.read([POOLS, 0])[2]
+        assert pool["used"]["gpu"] >= 15, "the others use the pool meanwhile"
         bench.end("held")
     assert any(one.id == "wide" or bench.token("wide") for one in ended)
 

@@ -22,7 +22,8 @@ async def test_a_claim_that_does_not_wait_gets_work_although_its_lease_was_revok
     await add("first")
     async with work.claim(0):
         pass
-    cluster.end_lease(kv._kv_engine._dispatcher.newest_lease.lease_id)
+    (lease_id,) = await kv.leases()
+    cluster.end_lease(lease_id)
     await add("second")
     assert (await work.claim(0)).valid_for > 0
 
