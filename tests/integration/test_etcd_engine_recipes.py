@@ -11,7 +11,15 @@ import pytest
 
 from tests.differential.real import binary
 
-from . import test_lock_command, test_recipes, test_recipes_jobs, test_recipes_lock, test_recipes_rendezvous
+from . import (
+    held,
+    test_held_signals,
+    test_lock_command,
+    test_recipes,
+    test_recipes_jobs,
+    test_recipes_lock,
+    test_recipes_rendezvous,
+)
 from .harness.overetcd import OverEtcd
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
@@ -30,6 +38,7 @@ QUICK = {
 }
 NEEDS_RAFTKV = {"test_names_in_the_cluster_are_listed_and_offered"}  # by the console of a member
 store = test_recipes_rendezvous.store
+thing, training = held.thing, held.training
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +60,12 @@ def cluster():
         cluster.start()
         yield cluster
         print(cluster.report())  # part of a failure's report
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("row", test_held_signals.PLAIN_LOCK, ids=str)
+def test_a_signal(row, thing, training, start, kv, tmp_path):
+    test_held_signals.test_a_signal(row, thing, training, start, kv, tmp_path)
 
 
 def again(test: Any, module: ModuleType) -> Any:

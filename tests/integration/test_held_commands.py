@@ -1,197 +1,25 @@
 """Every verb that runs a command holds on until all that the command started has ended, and reads its end rightly."""
 
-import os
 import signal
-import sys
-from contextlib import ExitStack, suppress
-from pathlib import Path
-from typing import Callable, NamedTuple
+from contextlib import ExitStack
 
 import pytest
 
 import raftkv
 from raftkv_jepsen.machines.process import RAFTKV, Process
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
+from raftkv_jepsen.machines.waiting import wait_until
 
+from .held import thing, training, wait_for_leftovers
 from .in_process import raftkv_
-from .shell import state_of
+
+__all__ = ["thing", "training"]
 
 pytestmark = pytest.mark.integration
-
-PROGRAM = """
-import os, signal, time
-def note(number, _frame):
-    with open("told", "a") as file:
-        file.write(signal.Signals(number).name + "\\n")
-signal.signal(signal.SIGTERM, note)
-with open("pid", "w") as file:
-    file.write(f"{os.getpid()}\\n")
-while not os.path.exists("saved"):
-    time.sleep(0.05)
-"""
 
 
 def long(*values):
     """Further cases that take the same path, for the long run."""
     return [pytest.param(value, marks=pytest.mark.long) for value in values]
-
-
-class Training:
-    """A program that notes each SIGTERM, and runs until the test lets it end."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        (folder / "train.py").write_text(PROGRAM)
-
-    def script(self, text: str) -> tuple[str, ...]:
-        """A command in which TRAIN starts it, and STARTED waits until it runs."""
-        text = text.replace("STARTED", "until [ -s pid ]; do sleep 0.05; done")
-        return "--", "sh", "-c", f"cd {self._folder}; " + text.replace("TRAIN", f"{sys.executable} -S train.py")
-
-    @property
-    def pid(self) -> int:
-        return int(wait_until(lambda: self._read("pid"), "the training to run", deadline_s=60))
-
-    @property
-    def runs(self) -> bool:
-        return state_of(self.pid) not in ("", "Z")
-
-    @property
-    def signals(self) -> list[str]:
-        return self._read("told").split()
-
-    def let_end(self) -> None:
-        (self._folder / "saved").touch()
-
-    def _read(self, name: str) -> str:
-        with suppress(FileNotFoundError):
-            return (self._folder / name).read_text()
-        return ""
-
-
-@pytest.fixture
-def training(tmp_path):
-    made = Training(tmp_path)
-    yield made
-    if (tmp_path / "pid").exists() and made.runs:
-        os.kill(made.pid, signal.SIGKILL)
-
-
-class Thing(NamedTuple):
-    """Something to hold, with the command line that does so."""
-
-    name: str
-    words: tuple[str, ...]
-    is_held: Callable[[], object]
-
-
-@pytest.fixture
-def thing(kv):
-    name = f"held-{os.urandom(4).hex()}"
-    pools = []
-
-    def make(verb: str, **options) -> Thing:
-        if verb == "queue":
-            kv.queue(name).put("x")
-        elif verb == "job":
-            kv.jobs(name).submit("x", job_id="a", **{"attempts": 1, **options})
-        elif verb == "pool":
-            kv.pool(name).create({"gpu": 1}, **options)
-            pools.append(kv.pool(name))
-        words, is_held = {
-            "lock": (f"lock {name}", lambda: kv.lock(name).queue()),
-            "semaphore": (f"semaphore {name} --capacity 1", lambda: kv.semaphore(name, 1).status().held),
-            "elect": (f"elect {name}", lambda: kv.election(name).leader()),
-            "queue": (f"queue claim {name}", lambda: any(item.claimed for item in kv.queue(name).items())),
-            "job": (f"job claim --queue {name}", lambda: kv.jobs(name).show("a").state == "running"),
-            "pool": (f"pool acquire {name} gpu=1", lambda: kv.pool(name).queue()),
-            "barrier": (f"barrier meet {name} 1", lambda: kv.count(f"{name}/m/")),
-        }[verb]
-        return Thing(name, (*RAFTKV, *words.split()), is_held)
-
-    yield make
-    for pool in pools:
-        pool.delete()
-
-
-def wait_for_leftovers(worker):
-    worker.wait_logged("waiting for processes that", deadline_s=60)
-
-
-@pytest.mark.parametrize("verb", ["job", *long("lock", "semaphore", "elect", "queue", "pool", "barrier")])
-def test_after_sigterm_it_is_held_until_the_program_of_a_script_has_ended(thing, training, start, verb):
-    held = thing(verb)
-    worker = start(*held.words, *training.script("TRAIN; echo done"))
-    assert training.runs
-    worker.send(signal.SIGTERM)
-    wait_for_leftovers(worker)
-    assert held.is_held()
-    training.let_end()
-    assert worker.wait_exit(30) == 143
-    assert (training.signals, training.runs, bool(held.is_held())) == (["SIGTERM"], False, False)
-
-
-@pytest.mark.parametrize(
-    ("script", "number"),
-    [
-        ("setsid TRAIN & wait", signal.SIGTERM),
-        ("TRAIN & wait", signal.SIGINT),
-        pytest.param("nohup TRAIN; true", signal.SIGHUP, marks=pytest.mark.long),
-    ],
-)
-def test_a_program_that_the_signal_misses_is_told_once(thing, training, start, script, number):
-    worker = start(*thing("lock").words, *training.script(script))
-    assert training.runs
-    worker.send(number)
-    wait_for_leftovers(worker)
-    wait_until(lambda: training.signals, "it to be told")
-    training.let_end()
-    assert (worker.wait_exit(30), training.signals) == (128 + number, ["SIGTERM"])
-
-
-SAVING = """
-import os, signal, subprocess, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGCONT})
-with open("pid.saving", "w") as file:
-    file.write(f"{os.getpid()}\\n")
-signal.sigwait({signal.SIGTERM})
-if "timeout" in sys.argv:  # it passes the signal to its child, then to its whole group, and then sends SIGCONT
-    signal.sigwait({signal.SIGCONT})
-unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ())
-subprocess.Popen([sys.executable, "-S", "train.py"], preexec_fn=unblock)
-"""
-"""Leaves its checkpoint to another program. That is an orphan then, for which the leftovers are searched again."""
-
-
-@pytest.mark.parametrize("prefix", ["setsid -w", "", *long("timeout 600", "setsid -w sh -c '\"$@\"; true' sh")])
-def test_what_is_started_in_reaction_to_the_signal_does_not_get_it(thing, training, start, tmp_path, prefix):
-    (tmp_path / "saving.py").write_text(SAVING)
-    held = thing("lock")
-    script = f"{prefix} {sys.executable} -S saving.py {prefix.partition(' ')[0]}; true"
-    worker = start(*held.words, *training.script(script))
-    wait_until((tmp_path / "pid.saving").exists, "the program to run", deadline_s=60)
-    worker.send(signal.SIGTERM)
-    wait_for_leftovers(worker)
-    assert training.runs and held.is_held()
-    training.let_end()
-    assert (worker.wait_exit(30), training.signals) == (143, [])
-
-
-def test_a_program_that_goes_on_after_sigterm_is_killed_after_a_grace_that_was_given(thing, training, start):
-    worker = start(*thing("lock").words, "--grace", "0.2", *training.script("TRAIN; true"))
-    assert training.runs
-    worker.send(signal.SIGTERM)
-    assert (worker.wait_exit(30), training.runs) == (143, False)
-
-
-@pytest.mark.long
-def test_without_a_grace_only_a_second_signal_limits_the_time(thing, training, start):
-    worker = start(*thing("lock").words, *training.script("TRAIN; true"))
-    assert training.runs
-    worker.send(signal.SIGTERM)
-    holds_for(lambda: training.runs, "the training runs", seconds=7)
-    worker.send(signal.SIGTERM)
-    assert (worker.wait_exit(30), training.runs) == (143, False)
 
 
 def test_after_max_run_the_grant_lasts_until_the_program_of_a_script_has_ended(thing, training, start, kv):
@@ -234,35 +62,6 @@ def test_a_lock_can_wait_for_what_runs_in_the_background(thing, training, start)
     assert held.is_held()
     training.let_end()
     assert (worker.wait_exit(30), training.signals, held.is_held()) == (0, [], [])
-
-
-def test_the_lock_of_a_killed_holder_is_not_freed_by_a_lease_process(thing, training, start):
-    held = thing("lock")
-    options = "--ttl", "600", "--grace", "300"
-    worker = start("env", "RAFTKV_LEASE_PROCESS=true", *held.words, *options, *training.script("TRAIN; true"))
-    assert training.runs
-    worker.kill()
-    wait_until(lambda: training.signals, "the training to be told")
-    holds_for(lambda: bool(held.is_held()), "the lock is held", seconds=1)
-
-
-@pytest.mark.long
-def test_the_command_of_a_killed_holder_does_not_get_a_grace_that_outlasts_the_lease(thing, training, start):
-    worker = start(*thing("lock").words, "--ttl", "3", "--grace", "600", *training.script("TRAIN; true"))
-    assert training.runs
-    worker.kill()
-    wait_until(lambda: not training.runs, "the training to be killed")
-
-
-@pytest.mark.parametrize("code", [0, *long(1, 143)])
-def test_the_work_of_a_stopped_worker_is_given_back_whatever_the_code(thing, start, kv, code):
-    script = f"trap 'exit {code}' TERM; kill -TERM $PPID; while :; do sleep 0.05; done"
-    job = thing("job")
-    assert start(*job.words, "--", "sh", "-c", script).wait_exit(60) == code
-    assert (kv.jobs(job.name).show("a").state, kv.jobs(job.name).show("a").attempt) == ("queued", 0)
-    kv.delete_prefix(f"{job.name}/")
-    assert start(*thing("queue").words, "--", "sh", "-c", script).wait_exit(60) == code
-    assert [item.claimed for item in kv.queue(job.name).items()] == [False]
 
 
 @pytest.mark.parametrize("script", ["trap 'kill 0' EXIT; sleep 100 &", *long("exit 143")])

@@ -1,17 +1,10 @@
-"""`raftkv lock NAME -- COMMAND`: exit codes, tokens, signals while it waits, runs or just holds, and a loss that ends
-all that it runs.
-"""
+"""`raftkv lock NAME -- COMMAND`: exit codes, tokens, and a loss that ends all that it runs."""
 
-import ctypes
-import os
-import signal
-import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.process import RAFTKV, Process, run_raftkv
+from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .in_process import raftkv_
@@ -74,77 +67,6 @@ def test_a_command_writes_under_its_token(healthy, kv):
     for bad in ("token", "token:", ":5", "token:x", "token:0"):
         assert raftkv_(healthy, "put", "shell", "x", "--guard", bad)[0] == 2
     assert kv.get("shell") is None
-
-
-@pytest.mark.parametrize(
-    ("send", "number", "trap", "code"),
-    [
-        (os.killpg, signal.SIGINT, "", 128 + signal.SIGINT),  # Ctrl-C goes to the whole foreground group
-        (os.killpg, signal.SIGINT, "trap 'exit 7' INT;", 7),
-        (os.kill, signal.SIGTERM, "", 128 + signal.SIGTERM),
-    ],
-    ids=["Ctrl-C", "its own answer to Ctrl-C", "SIGTERM"],
-)
-def test_a_signal_goes_to_the_command_and_the_lock_comes_back(kv, start, tmp_path, send, number, trap, code):
-    # `sh -c` catches the signal. While it starts a command, it handles it only after that one has ended.
-    process = start(*LOCK, "told", "--", "sh", "-c", f"{trap} echo $$ > {tmp_path}/pid; {LOOP}")
-    pid = number_in(tmp_path / "pid")
-    send(process.pid, number)
-    assert process.wait_exit() == code
-    assert not runs(pid)
-    kv.lock("told").acquire(0)  # given back, and not run out
-
-
-def threads_that_take(process: Process, number: int) -> list[int]:
-    """The other threads of a process that do not block this signal."""
-    found = []
-    for task in Path(f"/proc/{process.pid}/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # a thread may end meanwhile
-            blocked = int((task / "status").read_text().partition("SigBlk:")[2].split()[0], 16)
-            if int(task.name) != process.pid and not blocked >> (number - 1) & 1:
-                found.append(int(task.name))
-    return sorted(found)
-
-
-def test_a_signal_that_another_thread_receives_ends_the_command(kv, start, tmp_path):
-    """As one does that comes right before the main thread begins to wait."""
-    process = start(*LOCK, "thread", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 100")
-    number_in(tmp_path / "pid")
-    other, *_ = threads_that_take(process, signal.SIGTERM)
-    assert ctypes.CDLL(None).tgkill(process.pid, other, signal.SIGTERM) == 0
-    assert process.wait_exit() == 128 + signal.SIGTERM
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_while_it_waits_leaves_no_place(kv, start, number):
-    with kv.lock("busy") as lock:
-        process = start(*LOCK, "busy", "--", "true")
-        wait_until(lambda: len(lock.queue()) == 2, "it to queue up")
-        os.killpg(process.pid, number)
-        assert process.wait_exit() == 128 + number
-        assert len(lock.queue()) == 1
-        assert "Traceback" not in process.log_text()
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_while_it_just_holds(kv, start, number):
-    process = start(*LOCK, "held")
-    wait_until(lambda: process.log_text().endswith("\n"), "it to say that it holds the lock")
-    os.killpg(process.pid, number)
-    assert process.wait_exit() == 0
-    kv.lock("held").acquire(0)
-
-
-def test_a_holder_that_is_killed_frees_the_lock_in_its_time_and_not_before(kv, start, tmp_path):
-    process = start(*LOCK, "killed", "--ttl", "3", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; {LOOP}")
-    pid = number_in(tmp_path / "pid")
-    (holder,) = kv.lock("killed").queue()
-    earliest_at = time.monotonic() + kv.lease_ttl(holder.lease).remaining
-    process.kill()
-    with kv.lock("killed") as lock:
-        assert time.monotonic() >= earliest_at - 0.1
-        assert lock.token > holder.token
-    wait_until(lambda: not runs(pid), "the command to have ended with its holder")
 
 
 @pytest.mark.parametrize("trap", ["", "trap '' TERM;"], ids=["it ends at SIGTERM", "it ignores SIGTERM"])

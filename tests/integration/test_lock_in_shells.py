@@ -1,5 +1,5 @@
-"""`raftkv lock NAME -- COMMAND` as a job: in an interactive shell, in scripts, under nohup, and when the process that
-holds the lock is killed.
+"""`raftkv lock NAME -- COMMAND` as a job: in an interactive shell with its keys and its terminal, in scripts and in
+containers. Signals that need no terminal are in test_held_signals.py.
 """
 
 import itertools
@@ -8,8 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,7 +17,7 @@ from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
-from .shell import PROMPT, Shell, state_of
+from .shell import PROMPT, Shell, descendants, state_of
 
 pytestmark = pytest.mark.integration
 
@@ -303,45 +301,6 @@ def test_two_locks_in_the_background_of_a_script(shell, tmp_path):
     )
     shell.type(f"bash {script}\n")
     shell.wait("both=00")
-
-
-@pytest.mark.parametrize("shape", ["sh -c '{}; true'", "sh -c 'setsid {} & wait'"])
-def test_all_that_a_command_started_ends_when_the_holder_is_killed(start, kv, shape, sleep):
-    process = start(*RAFTKV, "lock", sleep, "--ttl", "20", "--", "bash", "-c", shape.format(sleep))
-    wait_until(lambda: is_running(sleep), "the command to run")
-    process.kill()
-    wait_until(lambda: not pids_of(sleep), "the command to end")
-    assert is_held(kv, sleep), "it has ended before the lease"
-
-
-def test_a_service_manager_signals_all_processes_at_once(start, kv, tmp_path):
-    script = (
-        # The holder passes its signal on, so that the command gets two, the second one perhaps in the middle of the
-        # trap.
-        f"trap 'trap \"\" TERM; echo stopped >> {tmp_path}/out; exit 5' TERM; "
-        f"echo > {tmp_path}/ready; while :; do sleep 0.05; done"
-    )
-    process = start(*RAFTKV, "lock", "service", "--", "sh", "-c", script)
-    wait_until((tmp_path / "ready").exists, "the command to run")
-    for pid in (process.pid, *descendants(process.pid)):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
-    assert process.wait_exit() == 5
-    assert (tmp_path / "out").read_text() == "stopped\n"
-    assert not is_held(kv, "service")
-
-
-def descendants(pid):
-    found = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, text=True, check=False).stdout.split()
-    return [below for child in found for below in (int(child), *descendants(child))]
-
-
-def test_nohup(start, sleep):
-    process = start("nohup", *RAFTKV, "lock", "nohup", "--", *sleep.split())
-    wait_until(lambda: is_running(sleep), "the command to run")
-    process.send(signal.SIGHUP)
-    time.sleep(0.5)
-    assert process.exit_code is None and is_running(sleep)
 
 
 def handles(pid, number):
