@@ -92,7 +92,7 @@ def main_job(program, cluster):
 
 
 def cron(program, cluster):
-    assert "Europe/Berlin" in run_python(program, example('job_id="report"', PAGE.with_name("recurring-jobs.md")))
+    assert "Europe/Berlin" in run_python(program, example('job_id="report"', PAGE.with_name("sweeps.md")))
 
 
 def etcd(program, cluster):

@@ -51,7 +51,7 @@ def test_the_page_of_the_first_job(site):
     for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
         (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
         (tools / name).chmod(0o755)
-    (session,) = re.findall(r"```console\n(.*?)```", (PROJECT / "docs/first-job.md").read_text(), re.DOTALL)
+    (session,) = re.findall(r"```console\n(.*?)```", (PROJECT / "docs/jobs.md").read_text(), re.DOTALL)
     commands = re.findall(r"^\$ (.*)\n", session, re.MULTILINE)
     assert len(commands) == 5
     wait_until(site.jobs.workers, "the worker", deadline_s=60)

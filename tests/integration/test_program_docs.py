@@ -17,7 +17,7 @@ from tests.snippets import snippets
 
 pytestmark = pytest.mark.integration
 
-PROGRAMS = [code for page in ("python-workers", "testing") for code in snippets(f"docs/{page}.md")]
+PROGRAMS = [code for page in ("workers", "testing") for code in snippets(f"docs/{page}.md")]
 
 
 def write(name: str, folder: Path) -> None:

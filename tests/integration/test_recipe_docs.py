@@ -14,6 +14,11 @@ SNIPPETS = {
     for number, code in enumerate(snippets(f"docs/{page}.md"))
     if not code.startswith("kv = raftkv.Client()")
 }
+SNIPPETS |= {
+    f"reference/jobs {number}": code
+    for number, code in enumerate(snippets("docs/reference/jobs.md"))
+    if code.startswith("with kv.jobs(")  # the others are parts of a program
+}
 
 
 def test_every_recipe_has_a_snippet():
@@ -23,7 +28,7 @@ def test_every_recipe_has_a_snippet():
 
 async def test_the_snippet_of_sweeps(healthy, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
-    (code,) = snippets("docs/sweeps.md")
+    (code,) = (code for code in snippets("docs/sweeps.md") if "submit_all" in code)
     await run(code, {})
 
 

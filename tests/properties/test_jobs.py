@@ -1,5 +1,5 @@
-"""Jobs under any course of events: every change of a state is one of the table in docs/jobs.md, and caused by those
-who may.
+"""Jobs under any course of events: every change of a state is one of the table in docs/reference/jobs.md, and caused
+by those who may.
 
 Workers, submitters and an operator act at random, and their requests take turns at random. Workers lose their leases in
 the middle of their work, answers of the cluster get lost, and clocks differ. After each write to the store, all jobs

@@ -1,4 +1,4 @@
-"""The commands and scripts of docs/quick-start.md and docs/torch.md, each run as it stands there."""
+"""The commands and scripts of docs/quick-start.md and the pages on PyTorch, each run as it stands there."""
 
 import re
 import sys
@@ -14,7 +14,7 @@ from .conftest import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PHASE_S_MAX = 1200  # twenty preemptions save for 500 s, and start torch 22 times
-PAGES = (DOCS / "quick-start.md", DOCS / "torch.md")
+PAGES = [DOCS / f"{name}.md" for name in ("quick-start", "torch", "spot-machines", "torchft", "torch-store")]
 ENDPOINTS = ("127.0.0.1:2379", "a:2379,b:2379,c:2379", "raftkv:2379")
 PROXY_PORT = "29500"
 PHASE_S_MAX = 600
@@ -32,9 +32,9 @@ def blocks(language):
     """(heading, text) of each block in that language."""
     heading = ""
     text = "\n".join(page.read_text() for page in PAGES)
-    for part in re.split(r"^(## [^\n]*|```\w+\n.*?^```)$", text, flags=re.MULTILINE | re.DOTALL):
-        if part.startswith("## "):
-            heading = part[3:]
+    for part in re.split(r"^(##? [^\n]*|```\w+\n.*?^```)$", text, flags=re.MULTILINE | re.DOTALL):
+        if part.startswith(("# ", "## ")):
+            heading = part.partition(" ")[2]
         elif part.startswith(f"```{language}\n"):
             yield heading, part.partition("\n")[2].removesuffix("```")
 

@@ -14,7 +14,11 @@ class JobClaim(ClaimBase):
 
     Unless the worker has reported already, the end of the claim's `with` block does so. A normal end or `sys.exit(0)`
     completes the job, and any other exception fails the attempt. An interruption (Ctrl-C, a signal that ends the
-    program, or a cancelled task) gives the job back.
+    program, or a cancelled task) gives the job back. A timeout around the whole block cancels the task too, so
+    limit a job's time with `run_limit` instead.
+
+    Results, errors and progress can be any value, and are stored as text: bytes are decoded, an exception is stored
+    with its type and message, and numbers, lists and dictionaries become JSON.
 
     Reports are retried through an outage for as long as the claim is valid. After the claim is lost, the next attempt
     of the job starts only when this block or this worker's lease has ended.

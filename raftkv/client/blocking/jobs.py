@@ -72,11 +72,14 @@ class Jobs(WorkQueue):
         Give a `job_id` if the call may be repeated, so that it cannot create a second job. For all durations, 0 means
         no limit or no wait.
 
+        A job has at most 1 MiB with its payload, labels and result. Its error is shortened to 8 KiB, and its history to
+        100 entries. It can need 1,000 other jobs by id, and any number by label.
+
         Args:
             payload: Text, or a JSON value such as a dict. A JSON value is stored as its JSON text, and the worker reads
                 it with `claim.job.json()`.
             job_id: The id of the job, without "/". Submitting the same job with the same id again returns the existing
-                job. By default an id is generated.
+                job, and starts nothing if that has ended. By default an id is generated.
             priority: Jobs with a larger priority are claimed first.
             attempts: The maximum number of attempts.
             run_limit: The maximum duration of one attempt, in seconds.
@@ -292,11 +295,15 @@ class Jobs(WorkQueue):
     ) -> builtins.list[Job]:
         """List the jobs that match all given filters. Without a filter, list all jobs.
 
+        The cost depends on the number of jobs that are returned, not on the number that are kept. Labels have no index,
+        so give a `state` with them.
+
         Args:
             state: Only jobs in this state.
             labels: Only jobs that have all of these labels.
             owner: Only jobs with this `owner`.
-            limit: Return only this many jobs, the oldest ones. 0 means no limit.
+            limit: Return only this many jobs, the oldest ones. 0 means no limit. Among submissions that overlapped in
+                time, the one that was stored first may count as the older one.
 
         Returns:
             The jobs, in the order of submission.
@@ -656,12 +663,19 @@ class Jobs(WorkQueue):
         `claim.lost`. The call returns when all handlers have ended. A job is given back if its handler has seen one of
         these two events set, was cancelled, or has failed after the signal.
 
+        A thread cannot be cancelled. So when a handler of asyncio is cancelled or raises, the worker keeps the job
+        until the handler's calls of `asyncio.to_thread` have ended. The handler has to wait for other threads and for
+        processes itself. A child that a handler creates with `os.fork()`, in its own thread or task, exits when it
+        leaves the handler. That child reports nothing, and runs no `atexit` functions.
+
         Args:
             handler: The function that does a job. With asyncio it is a coroutine function, and is cancelled when its
-                claim is lost. With the blocking client it is a plain function.
-            concurrency: The most jobs that run at the same time.
+                claim is lost. With the blocking client it is a plain function. It must not be a generator.
+            concurrency: The most jobs that run at the same time. For a job that needs several workers, a process with
+                threads still counts as one.
             timeout: Return when no job is running and none has started for this many seconds. With None, the worker
-                waits for jobs through any outage until it is stopped.
+                waits for jobs through any outage until it is stopped. With 0, it returns when no job is running and
+                none can be claimed.
             grace: The seconds that running handlers get after a stop, before their claims are lost.
             stop: An event, such as `threading.Event()`, that stops the worker when it is set.
             signals: Whether SIGTERM and Ctrl-C stop the worker. The program's own signal handler gets the signal too.

@@ -623,6 +623,9 @@ class AsyncPool(PickledByArguments):
     async def queue(self, *, limit: int | None = None) -> list[PoolRequest]:
         """List the requests of the pool.
 
+        Only the first 500 requests say what they lack; `explain` says it for any request. The leader counts `waited` up
+        to now, and another member up to the cluster's last write.
+
         Args:
             limit: The most waiting requests to return. None means all. Grants are always listed.
 
@@ -688,7 +691,7 @@ class AsyncPool(PickledByArguments):
         its age and `max_wait` count from then.
 
         A repeated call with the same `lease` and `request_id` continues the same request, with the new weight, limits
-        and `avoid`. In this way another process can take over a grant.
+        and `avoid`. In this way another process can take over a grant, through a lease with a `shared_id`.
 
         Args:
             demand: The amount of each resource of this pool.

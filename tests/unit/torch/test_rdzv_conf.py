@@ -46,5 +46,5 @@ def test_unknown_options_are_named():
 
 
 def test_the_manual_has_each_option():
-    table = (Path(__file__).parents[3] / "docs/torch.md").read_text().partition("## Options of torchrun")[2]
+    table = (Path(__file__).parents[3] / "docs/reference/torch.md").read_text().partition("## Options of torchrun")[2]
     assert set(known_options()) <= set(re.findall(r"`(\w+)", table.partition("\n## ")[0]))

@@ -1,4 +1,4 @@
-"""Creates the runs of jobs that have `cron`. docs/recurring-jobs.md has the rules, and model/timetable.py the calendar.
+"""Creates the runs of jobs that have `cron`. docs/reference/jobs.md has the rules, and model/timetable.py the calendar.
 
 Such a job has no `starts`, so older versions ignore it. One transaction writes a run and advances the job, on the
 condition that the job is unchanged. So no scheduled time gets two runs, even if several processes check the jobs.

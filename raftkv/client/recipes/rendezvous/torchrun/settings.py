@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """The settings that come from torchrun's arguments and `--rdzv-conf`; see docs/torch.md."""
+    """The settings that come from torchrun's arguments and `--rdzv-conf`; see docs/reference/torch.md."""
 
     run_id: str
     size_min: int

@@ -1,4 +1,4 @@
-"""Whatever a worker reports or raises, its job ends as docs/jobs.md promises, after at most as many attempts as it
+"""Whatever a worker reports or raises, its job ends as the manual promises, after at most as many attempts as it
 has.
 """
 

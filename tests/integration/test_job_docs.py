@@ -1,0 +1,81 @@
+"""The first commands of the pages on workers, sweeps, usage and teams work as they stand there."""
+
+import re
+import shlex
+import sys
+
+import pytest
+
+import raftkv
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
+from tests.snippets import PROJECT, run, snippets
+
+from .test_auth import ANN, ENVIRONMENT, ROOT, found
+from .test_job_work import Site
+
+pytestmark = pytest.mark.integration
+
+
+def commands(page):
+    return re.findall(r"```sh\n(.*?)```", (PROJECT / "docs" / f"{page}.md").read_text(), re.DOTALL)
+
+
+@pytest.fixture
+def shell(tmp_path):
+    """Runs a script in the test's folder, and returns its output."""
+    tools, started = tmp_path / "bin", []
+    tools.mkdir()
+    for name, words in {"raftkv": RAFTKV, "python": [sys.executable]}.items():
+        (tools / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
+        (tools / name).chmod(0o755)
+
+    def run_script(cluster, script, **variables):
+        variables |= {"PATH": f"{tools}:/usr/bin:/bin", "RAFTKV_ENDPOINTS": cluster.endpoints}
+        variables |= {"HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path), "CUDA_VISIBLE_DEVICES": ""}
+        words = ("sh", "-ec", f"cd {tmp_path}\n{script}")
+        process = Process(words, tmp_path / f"shell{len(started)}", environment=raftkv_environment(variables))
+        started.append(process)
+        assert process.wait_exit(120) == 0, process.log_text()
+        return process.log_text()
+
+    yield run_script
+    for process in started:
+        process.kill()
+
+
+def test_workers(healthy, shell):
+    said = shell(healthy, "trap 'kill $!; wait' EXIT\n" + commands("workers")[0])
+    assert "hello from a worker" in said.splitlines()
+
+
+def test_sweeps(healthy, kv, shell, tmp_path):
+    (tmp_path / "commands.txt").write_text("echo 0.1\necho 0.01\n")
+    (tmp_path / "best.py").write_text("import os; open(os.environ['RAFTKV_JOB_RESULT_FILE'], 'w').write('0.01 wins')")
+    site = Site(healthy, kv, tmp_path)
+    try:
+        site.worker()
+        said = shell(healthy, commands("sweeps")[0], RAFTKV_QUEUE=site.queue)
+    finally:
+        site.close()
+    assert "2 succeeded" in said and said.endswith("0.01 wins\n")
+
+
+async def test_usage(healthy, kv, shell):
+    with kv.jobs("train", resources={"gpu": 1}) as jobs:
+        jobs.submit("train", tenant="vision", resources={"gpu": 1})
+        jobs.claim(timeout=10).complete()
+    show, delete = commands("usage")
+    assert re.search(r"^1 +vision ", shell(healthy, show), re.MULTILINE)
+    await run(*snippets("docs/usage.md"), {"kv": kv})
+    shell(healthy, delete)
+    assert kv.jobs("train").usage() == []
+
+
+def test_teams(make_cluster, shell):
+    cluster = make_cluster(environment=ENVIRONMENT).start()
+    found(cluster)
+    shell(cluster, "".join(commands("teams")), RAFTKV_PASSWORD=ROOT[1])
+    with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
+        kv.jobs("speech").submit("train")
+        with kv.pool("gpus").acquire({"gpu": 8}, timeout=10):
+            assert [request.tenant for request in kv.pool("gpus").queue()] == ["speech"]
