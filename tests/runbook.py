@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
-RUNBOOKS = "deployment kubernetes operations repairs"
+RUNBOOKS = "deployment kubernetes backups members upgrading troubleshooting"
 
 
 def section(heading: str, page: str = RUNBOOKS) -> str:

@@ -103,7 +103,7 @@ def terminal(built: ComposeCluster, project: Path, tmp_path_factory: pytest.Temp
 
 def in_pod(command: str) -> str:
     """`raftkv ...` in a pod, as the page says."""
-    assert "`kubectl exec raftkv-0 -- raftkv ...`" in section("Routine operations")
+    assert "`kubectl exec raftkv-0 -- raftkv ...`" in section("Changing the members")
     return f"kubectl exec raftkv-0 -- {command}"
 
 
@@ -137,7 +137,7 @@ def test_replace_a_member(terminal: Terminal) -> None:
 def test_recover_a_lost_quorum(terminal: Terminal) -> None:
     """As for a backup, with another command in the second step."""
     terminal.type(in_pod("raftkv put last 1"))
-    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("Recover a lost quorum"))
+    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("A majority is lost for good"))
     stop, repair, _, command, *others = block("Restore a backup", after="Kubernetes, in a pod").splitlines()
     recover = re.sub("(?<= -- ).*", recover.replace("\n", " "), command)
     restore(terminal, [stop, repair, f"echo raftkv-0 | {recover}", *others])

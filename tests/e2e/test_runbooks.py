@@ -54,7 +54,7 @@ def wait_done(cluster: ComposeCluster, command: str) -> None:
 
 def in_container(command: str) -> str:
     """`raftkv ...` in the member's container, as the page says."""
-    assert "`docker compose exec n1 raftkv ...`" in section("Routine operations")
+    assert "`docker compose exec n1 raftkv ...`" in section("Changing the members")
     return f"docker compose exec n1 {command}"
 
 
@@ -90,7 +90,7 @@ def test_recover_a_lost_quorum(cluster: ComposeCluster) -> None:
     """As for a backup, with another command in the second step."""
     cluster.cli("put", "last", "1")
     cluster.wait_caught_up("n1")
-    (recover,) = re.findall(r"`raftkv\s+(recover [^`]*)`", section("Recover a lost quorum"))
+    (recover,) = re.findall(r"`raftkv\s+(recover [^`]*)`", section("A majority is lost for good"))
     stop, _, restore, *others = block("Restore a backup", after="Compose:").splitlines()
     follow(cluster, [stop])
     cluster.type(re.sub(r"(?<= n1 )snapshot.*", recover, restore), given="n1\n")
@@ -121,7 +121,7 @@ def voters(cluster: ComposeCluster) -> set[str]:
 
 def test_upgrade(cluster: ComposeCluster) -> None:
     """The image gets another version, as after `git pull`."""
-    build, replace = row("Upgrade", "compose")
+    build, replace = row("Upgrading", "compose")
     before = cluster.engine.docker("images", "-q", cluster.image)
     (cluster.context / "README.md").write_text("Another version\n")
     cluster.type(build)

@@ -1,4 +1,4 @@
-"""The runbooks in which a member joins, in a cluster with users, with the logins that docs/repairs.md names."""
+"""The runbooks in which a member joins, in a cluster with users, with the logins that docs/members.md names."""
 
 import re
 

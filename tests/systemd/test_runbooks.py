@@ -167,7 +167,7 @@ def test_restore_a_backup(machines: dict[str, Machine]) -> None:
 def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
     """As for a backup, with another command in the second step."""
     machines["n1"].run("raftkv put last 1")
-    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("Recover a lost quorum"))
+    (recover,) = re.findall(r"`(raftkv\s+recover [^`]*)`", section("A majority is lost for good"))
     stop, _, *others = block("Restore a backup", after="systemd, as root").splitlines()
     follow(machines, [stop])
     machines["n1"].run(recover.replace("\n", " "), given="n1\n")
@@ -178,7 +178,7 @@ def test_recover_a_lost_quorum(machines: dict[str, Machine]) -> None:
 
 def test_upgrade(machines: dict[str, Machine]) -> None:
     """The new checkout has another version."""
-    upgrade, restart = row("Upgrade", "systemd")
+    upgrade, restart = row("Upgrading", "systemd")
     followers = [name for name in MEMBERS if name != leader(machines)]
     for name in MEMBERS:
         version = machines[name].checkout / "raftkv" / "__init__.py"

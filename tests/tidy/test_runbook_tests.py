@@ -51,7 +51,8 @@ def test_their_commands_are_in_the_docs_and_are_accepted(file: str) -> None:
     lines = {line for text in look_up_all(file) for line in re.findall(pattern, text, re.MULTILINE)}
     assert any("snapshot restore" in line for line in lines)
     for line in lines:
-        words = ["--endpoints", "a:1", *shlex.split(line)]
+        # `recover` works on a data directory, and takes no endpoints.
+        words = shlex.split(line if line.startswith("recover") else f"--endpoints a:1 {line}")
         assert make_plan(with_verb(parse_args(words, (*GLOBAL_OPTIONS, HELP), stop_at_argument=True))).verb, line
 
 

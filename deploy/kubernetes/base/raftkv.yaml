@@ -1,5 +1,5 @@
 # Three members as a StatefulSet: `kubectl apply --server-side` this file, or a kustomization like ../example, which
-# sets namespace, image, storage, resources, TLS and monitoring. docs/kubernetes.md explains the choices.
+# sets namespace, image, storage, resources, TLS and monitoring. docs/reference/operations.md explains the choices.
 apiVersion: v1
 kind: Service
 metadata:

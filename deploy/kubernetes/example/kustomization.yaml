@@ -7,7 +7,7 @@ resources: [namespace.yaml, ../base]
 components: [../monitoring, ../backup]
 images:
   - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.4.0"}
-# Lower it only after `raftkv member remove` (docs/operations.md).
+# Lower it only after `raftkv member remove` (docs/members.md).
 replicas:
   - {name: raftkv, count: 3}
 patches:

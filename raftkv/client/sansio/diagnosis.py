@@ -275,7 +275,7 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
             if has_majority
             else "copy each saved backup to a safe place. "
             "If no majority has its data directory any more: restore the backup"
-            " with the highest revision (docs/repairs.md, Restore a backup)"
+            " with the highest revision (docs/backups.md, Restore a backup)"
         )
     else:
         return None
@@ -580,5 +580,5 @@ def _backups(rows: Sequence[Mapping[str, Any]]) -> list[Finding]:
     if days <= BACKUP_DAYS_MAX:
         return []
     text = f"has had no backup for {days:g} days" if ages else "has no backup from any of its members"
-    repair = "run `raftkv snapshot save DIR` regularly, or read the output of the job that does (docs/operations.md)"
+    repair = "run `raftkv snapshot save DIR` regularly, or read the output of the job that does (docs/backups.md)"
     return [Finding(NOTICE, "cluster", text, repair)]

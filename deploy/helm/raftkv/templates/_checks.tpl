@@ -74,7 +74,7 @@
   {{- $old := include "raftkv.installedSettings" $installed | fromJson -}}
   {{- $stop := printf "stop all members with `kubectl scale statefulset %s --replicas=0`" $installed.metadata.name -}}
   {{- if and $old.cluster_name (ne $old.cluster_name $new.cluster_name) -}}
-    {{- fail (printf "settings.cluster_name is %q, but the members' data belongs to the cluster %q, and they would not start: set settings.cluster_name=%s. To rename the cluster, save a backup, %s, upgrade, and restore the backup under the new name (docs/repairs.md)" $new.cluster_name $old.cluster_name $old.cluster_name $stop) -}}
+    {{- fail (printf "settings.cluster_name is %q, but the members' data belongs to the cluster %q, and they would not start: set settings.cluster_name=%s. To rename the cluster, save a backup, %s, upgrade, and restore the backup under the new name (docs/backups.md)" $new.cluster_name $old.cluster_name $old.cluster_name $stop) -}}
   {{- end -}}
   {{- range list "cert_file" "peer_cert_file" -}}
     {{- if ne (empty (get $old .)) (empty (get $new .)) -}}
