@@ -63,6 +63,9 @@ class AsyncKeptLease:
     The lease is granted on entry and revoked on exit, and can be entered only once. Losing it does not interrupt the
     block, so check `lost` or `valid_for` before work that relies on its keys.
 
+    `lost`, `at_risk` and `valid_for` read the clock, so they are correct immediately after the program was stopped or
+    its machine was suspended.
+
     Attributes:
         lost: An event that is set when the lease has expired or may have, so that its keys may belong to another
             client. It is never cleared, and is always set in a forked child.

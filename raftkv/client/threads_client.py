@@ -112,6 +112,12 @@ class Client(BaseClient):
         The call runs on an asyncio client in a background thread, so one thread can have many calls in flight. They
         may finish in any order. `close` cancels the calls that are still running.
 
+        The function may be an `async def` with several calls, watches or recipes. If it calls the blocking client by
+        mistake, that call is carried out, and `result()` then raises TypeError.
+
+        If a subclass overrides a verb such as `put`, started calls run that method in a thread. Overridden methods that
+        return a recipe or a watch are refused.
+
         Args:
             call: A function that gets the asyncio client and returns a coroutine. It must use the client that it gets,
                 not this one.

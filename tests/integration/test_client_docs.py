@@ -1,4 +1,4 @@
-"""The snippets of docs/client.md do what they say: each is run as it stands there, but those for watches and forks."""
+"""The snippets of the client's two pages do what they say: each is run unchanged, but those for watches and forks."""
 
 import re
 from contextlib import suppress
@@ -10,7 +10,7 @@ from tests.snippets import run, snippets
 
 pytestmark = pytest.mark.integration
 
-SNIPPETS = snippets("docs/client.md")
+SNIPPETS = snippets("docs/client.md") + snippets("docs/reference/client.md")
 
 
 class WorkIsDone(Exception):

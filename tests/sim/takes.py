@@ -89,7 +89,7 @@ class Call:
         """Whether it may have removed these keys without returning them."""
         if revision <= self.read_at or len(removed) > self.limit:
             return False
-        if isinstance(self.error, AnswerDropped):  # the exception that docs/client.md names
+        if isinstance(self.error, AnswerDropped):  # the exception that docs/reference/client.md names
             return len(removed[0].value) >= LARGE_BYTES and removed[0].mod_revision > self.read_at
         return self.keys is None and (self.error is None or self.error.may_have_happened)
 

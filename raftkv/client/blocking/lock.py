@@ -14,6 +14,13 @@ class Lock(Acquirable):
     Its `with` block acquires and releases it. The end of the block raises LockLost if the lock was lost meanwhile,
     unless the block has raised an exception itself. Tasks, threads and the calls that a thread pool runs can share the
     object, and each of them is then a separate owner.
+
+    No request overtakes another, so readers cannot starve a writer. An owner that waits for a lock that it holds
+    through another object gets a warning in the log.
+
+    The lock's own keys lie below `NAME/`, so reads and `follow` of that prefix show them beside your data.
+    `guard().delete_prefix` leaves them in place, and so does `raftkv del --prefix` under `raftkv lock`. Any other
+    delete of that prefix breaks the lock.
     """
 
     _recipe = AsyncLock

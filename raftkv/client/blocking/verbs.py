@@ -268,6 +268,10 @@ class Writes:
         After an error without `may_have_happened`, nothing was taken. After any other error, or if the program fails,
         keys can have been taken but not returned: use `move_to` for keys that must not get lost.
 
+        One call takes at most 256 KiB, unless the first key is larger, and on etcd at most 32 keys. It is a read and a
+        write, so take more keys with each call rather than making many calls at a time. A client has up to four further
+        connections and sessions for its takes.
+
         Args:
             prefix: The prefix, which must not be empty. Keys are taken in ascending order.
             limit: The maximum number of keys, from 1 to 1,000.
@@ -865,6 +869,9 @@ class Verbs(Writes):
         The iteration raises WatchCompacted if the next events have been compacted. Then read the keys again, and watch
         from the revision after that read.
 
+        The watch also leaves a member that has lost the majority or stays behind. A slow consumer gets its events
+        later, and does not affect other clients. The asyncio client buffers up to 10,000 events or 16 MiB per watch.
+
         Args:
             key: A single key, or the first key of a range.
             range_end: The end of the range, which is not included. A zero byte means all keys from `key` on.
@@ -1381,6 +1388,9 @@ class Verbs(Writes):
 
         Unless `stale` is set, a quorum confirms that the member has every write that was acknowledged before the call.
         With asyncio, `write`, `restart`, `progress` and `finish` may be coroutine functions.
+
+        Behind a load balancer, give the client a `connection_lifetime` that is longer than the backup takes, because a
+        new connection may lead to another member.
 
         Args:
             write: Called with each piece of the backup, and must accept the whole piece. Together the pieces are a

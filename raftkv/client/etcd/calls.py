@@ -1,7 +1,7 @@
 """The program (rpcs.py) of each command. Reads, leases and members are here; see also writes.py and users.py.
 
-`program` is the entry point. A command that etcd cannot execute is refused with the reason; docs/etcd-engine.md lists
-those commands. In the programs, `again` means that an earlier attempt got no answer and may have been applied.
+`program` is the entry point. A command that etcd cannot execute is refused with the reason; docs/reference/client.md
+lists those commands. In the programs, `again` means that an earlier attempt got no answer and may have been applied.
 """
 
 from time import monotonic

@@ -378,6 +378,10 @@ class AsyncFollow(_Following):
     The mapping has to be awaited, or its block entered, before it is used. Keys can be looked up as text or bytes. A
     lookup sends no request. During an outage, the mapping keeps its last values, and `is_current` is False. The updates
     end when the mapping is closed, or when the program drops it.
+
+    The mapping shows one revision at a time, which is slightly behind the cluster, also for the program's own writes.
+    Use `copy()` instead of `dict(mapping)`, which reads key by key. Its keys are bytes that also equal their text; in a
+    dict or set of your own, that holds only for ASCII.
     """
 
     def __del__(self) -> None:
@@ -456,6 +460,10 @@ class Follow(_Following):
     an outage, the mapping keeps its last values, and `is_current` is False. All threads can use it, and so can a forked
     child, which begins with its parent's values. The updates end when the mapping is closed, or when the program drops
     it.
+
+    The mapping shows one revision at a time, which is slightly behind the cluster, also for the program's own writes.
+    Use `copy()` instead of `dict(mapping)`, which reads key by key. Its keys are bytes that also equal their text; in a
+    dict or set of your own, that holds only for ASCII.
     """
 
     def __init__(self, kv: object, prefix: Bytes) -> None:

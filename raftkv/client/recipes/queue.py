@@ -195,6 +195,10 @@ class AsyncClaim(AsyncClaimBase):
     Its `with` block acknowledges the item when it ends normally or by `sys.exit(0)`. Any other exception returns the
     item to the queue. If the program drops the claim without `ack` or `nack`, the item returns to the queue within
     `ttl` seconds, unless the queue was given a `lease=`.
+
+    A loop variable keeps the last claim until the next one arrives, so call `nack` for an item that you skip. An item
+    that `nack` returns with a delay counts as claimed until the delay ends. A delay lasts at least as long as the
+    cluster's shortest lease, 2 seconds by default.
     """
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
@@ -339,6 +343,9 @@ class AsyncQueue(AsyncWorkQueue):
 
     Iterating over the queue claims one item after another, without end. All claims of one object share a lease, which
     `close` or the end of the queue's `with` block revokes.
+
+    Larger priorities are claimed first, then the oldest items. Workers that claim at the same time may get items
+    slightly out of order. An item that was claimed more than three times comes after the others of its priority.
     """
 
     def __init__(
