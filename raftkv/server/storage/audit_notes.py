@@ -1,4 +1,4 @@
-"""Restores and recoveries for the audit trail. No member runs during them, so the next start writes their lines."""
+"""Audit lines for restores and recoveries. No member runs during these, so the next start writes the lines."""
 
 import os
 import socket
@@ -12,11 +12,11 @@ from raftkv.server.storage import json_files
 from raftkv.server.support import audit_log
 from raftkv.server.support.repairs import user_name
 
-FILE: Final = Path("store", "audit.json")  # in a folder that is replaced together with the data
+FILE: Final = Path("store", "audit.json")  # This folder is replaced together with the data.
 
 
 def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> None:
-    """Note in the data directory `new` who makes it from `source`. It takes over the unreported notes of `old`."""
+    """Record in the new data directory `new` who created it from `source`. Unreported notes of `old` are kept."""
     details["at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     if sudo_user := os.environ.get("SUDO_USER"):
         details["sudo_user"] = sudo_user
@@ -25,12 +25,12 @@ def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> No
 
 
 def report(directory: Path) -> None:
-    """Write the lines of the notes, and delete the notes."""
+    """Write the pending notes to the audit log, then delete them."""
     if notes := _read(directory):
         for user, host, action, source, detail in notes:
             audit_log.record(user, host, action, source, audit_log.DONE, detail=detail)
         drain_output()
-        with suppress(OSError):  # then the next start repeats the lines
+        with suppress(OSError):  # If the file stays, the next start repeats the lines.
             (directory / FILE).unlink()
 
 

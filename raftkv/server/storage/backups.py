@@ -1,12 +1,11 @@
 """Backups: a copy of the store that a client downloads in pieces.
 
 All applied entries are committed first, so a backup has everything that this member had applied when it was opened.
-Whether that is enough is decided before (Service.confirm_backup). The file is unlinked before the download begins, so
-it disappears when it is closed, also after a crash. A backup that its client does not ask for any more is closed, and
-its copy is stopped.
+Service.confirm_backup decides beforehand whether that is recent enough. The file is unlinked before the download, so it
+disappears when it is closed or the process crashes. An idle backup is closed, and its copy is stopped.
 
-A backup counts for the alert when its client confirms that it has saved it. Clients of etcd, and those up to version
-0.4.0, cannot confirm; their backups count when the last piece is sent.
+The alert on the age of the last backup counts a backup when its client confirms that it has saved it. Clients of etcd,
+and those up to version 0.4.0, cannot confirm; their backups count when the last piece is sent.
 """
 
 import asyncio
@@ -34,8 +33,8 @@ log = logging.getLogger("raftkv.backups")
 
 OPEN_MAX: Final = 2
 IDLE_SECONDS_MAX: Final = 60.0
-CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # its client may wait for the place that it writes to
-COPYING_IDLE_SECONDS_MAX: Final = 15.0  # shorter, because the copy loads the disk
+CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # A connected client may be blocked by its own output.
+COPYING_IDLE_SECONDS_MAX: Final = 15.0  # This timeout is shorter, because copying loads the disk.
 PROGRESS_SECONDS: Final = 0.5
 LAST_NAME: Final = "last-backup"
 PIECE_BYTES_MAX: Final = 1 << 20
@@ -47,17 +46,17 @@ Done = Callable[[Answer], None]
 class _Copy:
     """One copy of the store.
 
-    Snapshots and defragmentation copy in the same thread, and stopping this one must not hit them.
+    Snapshots and defragmentation copy in the same thread. Stopping this copy must not stop theirs.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = Lock()
-        self._source: Keyspace | None = None  # while the thread works on this copy
+        self._source: Keyspace | None = None  # It is set only while the thread runs this copy.
         self._is_stopped = False
 
     def run(self, keyspace: Keyspace) -> SnapshotFile:
-        """Call it in the thread. Raises as snapshot.write."""
+        """Copy the store. Must run in the snapshot thread. Raises the errors of `snapshot.write`."""
         with self._lock:
             if self._is_stopped:
                 raise OSError(errno.ECANCELED, "the copy was cancelled")
@@ -73,10 +72,10 @@ class _Copy:
             self._is_stopped = True
             if isinstance(self._source, LmdbKeyspace):
                 self._source.stop_copying()
-                loop.call_later(POLL_SECONDS, self.stop, loop)  # the thread may not have opened the file yet
+                loop.call_later(POLL_SECONDS, self.stop, loop)  # Repeat: the thread may not have opened the file yet.
 
     def size_bytes(self) -> int:
-        """What has been written so far."""
+        """The number of bytes written so far."""
         try:
             return self.path.stat().st_size
         except OSError:
@@ -91,15 +90,16 @@ class _Backup:
         self.copy = copy
         self.expected_bytes = expected_bytes
         self.is_stale = is_stale
-        self.confirms = confirms  # whether its client will say that it has saved it
+        self.confirms = confirms  # True if the client will confirm that it has saved the backup.
         self.making: asyncio.Task[None] | None = None
         self.result: Answer | None = None
         self.reader: ThreadedReader | None = None
         self.idle_timer: asyncio.TimerHandle | None = None
         self.used_at = 0.0  # loop time
-        self.is_disconnected: Callable[[], bool] = lambda: False  # the connection that used it last
-        self.waiting: list[Done] = []  # for the copy
-        self.reading: list[Done] = []  # for a piece
+        # Tells whether the connection that last used this backup has ended.
+        self.is_disconnected: Callable[[], bool] = lambda: False
+        self.waiting: list[Done] = []  # These requests wait for the copy to end.
+        self.reading: list[Done] = []  # These requests wait for a piece to be read.
 
 
 class Backups:
@@ -122,9 +122,9 @@ class Backups:
 
     @property
     def last_at(self) -> float:
-        """When the last backup that was not stale was saved, as Unix time; 0: never.
+        """The Unix time at which the last non-stale backup was saved; 0 if there was none.
 
-        It is the time of an empty file.
+        It is stored as the modification time of an empty file.
         """
         try:
             return self._last.stat().st_mtime
@@ -133,7 +133,7 @@ class Backups:
 
     def open(self, *, is_stale: bool, confirms: bool) -> int:
         """Begin to copy the store, and return the id of the backup. Raises Overloaded."""
-        # Its client may only be connecting again, so such a backup stays until its place is needed.
+        # A disconnected client may be reconnecting, so its backup is closed only when the slot is needed.
         abandoned = [backup for backup in self._open.values() if backup.is_disconnected()]
         if abandoned and len(self._open) >= OPEN_MAX:
             self.close(min(abandoned, key=lambda backup: backup.used_at).id)
@@ -148,13 +148,14 @@ class Backups:
         return backup.id
 
     def note_client(self, backup_id: int, is_disconnected: Callable[[], bool]) -> None:
-        """Say which connection uses a backup now."""
+        """Record which connection now uses a backup."""
         if backup_id in self._open:
             self._open[backup_id].is_disconnected = is_disconnected
 
     def wait(self, backup_id: int, done: Done) -> None:
-        """Answer once the copy has ended,
-        or with its progress after PROGRESS_SECONDS (wire/protocol.py, BACKUP_WAIT).
+        """Answer when the copy has ended, or with its progress after PROGRESS_SECONDS.
+
+        See BACKUP_WAIT in wire/protocol.py.
         """
         backup = self._find(backup_id, done)
         if backup is None:
@@ -207,9 +208,9 @@ class Backups:
             log.info("stopped the copy for a backup: %s", reason or "its client does not wait for it any more")
             backup.making.cancel()
             backup.copy.stop(self._loop)
-            # The copy may be too far to be stopped. The thread comes to this afterwards.
+            # The copy may be too far along to stop. The thread runs this deletion after the copy has ended.
             self._storage.snapshot_thread.submit(backup.copy.path.unlink, missing_ok=True)
-        unanswered, backup.waiting = backup.waiting + backup.reading, []  # the reader delivers nothing more
+        unanswered, backup.waiting = backup.waiting + backup.reading, []  # A closed reader delivers nothing more.
         for done in unanswered:
             done(failure(reason or InvalidRequest("this backup was closed")))
 
@@ -238,7 +239,7 @@ class Backups:
                 raise storage.full
             storage.commit_soon(self._journal_durable_index())
             await asyncio.sleep(POLL_SECONDS)
-        if storage.refusal is not None:  # a snapshot replaces the store, or this member stops
+        if storage.refusal is not None:  # A snapshot is replacing the store, or this member is stopping.
             raise storage.refusal.with_traceback(None)
         timed = storage.timings.copy.call
         return await self._loop.run_in_executor(storage.snapshot_thread, timed, copy.run, storage.store.keyspace)
@@ -265,16 +266,16 @@ class Backups:
         }
 
     def _report(self, backup: _Backup) -> None:
-        """Answer those who wait for the copy."""
+        """Answer the requests that wait for the copy, with its result or its progress."""
         waiting, backup.waiting = backup.waiting, []
         progress = {"id": backup.id, "copied_bytes": backup.copy.size_bytes(), "expected_bytes": backup.expected_bytes}
         if waiting and backup.result is not None and backup.reader is None:
-            self.close(backup.id)  # the client learns now that it has failed
+            self.close(backup.id)  # The copy has failed, and the client gets the error below.
         for done in waiting:
             done(backup.result or [OK, progress])
 
     def _find(self, backup_id: int, done: Done) -> _Backup | None:
-        """The open backup, whose client has just shown that it is there. None: `done` has got the error."""
+        """Return the open backup and restart its idle timer. If it is not open, fail `done` and return None."""
         backup = self._open.get(backup_id)
         if backup is None:
             done(failure(InvalidRequest("this backup was closed: its download was interrupted, or paused for an hour")))

@@ -1,13 +1,11 @@
-"""Compares the content of the store with that of the other members, piece by piece: a page can be wrong and have its
-checksum.
+"""Compares the content of the store with that of the other members, piece by piece.
 
-It gets the checksum when it is written. What memory or a bug had changed before is found here; the running digests
-(replica/digests.py) show it only when a write depends on it. Each member asks the others, and stops if a quorum of them
-has the same other content. A small store is compared in minutes, one of a gigabyte in hours.
+A page's checksum is computed on write, so it misses earlier corruption by bad memory or a bug. The running digests
+(replica/digests.py) show such corruption only when a write depends on it. Each member asks the others, and stops if a
+quorum agrees on content that differs from its own. A small store takes minutes, a gigabyte takes hours.
 
-Clients can write faster than members compare. So keys and history have a walk each, and a round through the keys passes
-over those that were created during it. Of a history that is compacted before the walk has reached it, only samples are
-compared.
+Clients can write faster than members compare. So keys and history are scanned separately, and a round through the keys
+skips keys created during it. History that is compacted before the scan reaches it is only sampled.
 """
 
 import asyncio
@@ -30,28 +28,30 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 
 log = logging.getLogger("raftkv.agreement")
 
-PAUSE_SECONDS: Final = 1.0  # between steps. Each has two pieces, and a piece takes every member half a millisecond
-LAG_SECONDS: Final = 0.1  # by then, the others have applied what this member has
-LOG_SECONDS: Final = 600.0  # between messages about members that differ
-TIMES: Final = 2  # how often in a row a piece must differ
-_NOT_NOW: Final = (Compacted, FutureRevision, Overloaded)  # the next step tries it at a newer revision
+# The pause between steps. A step compares two pieces, and a piece costs every member half a millisecond.
+PAUSE_SECONDS: Final = 1.0
+LAG_SECONDS: Final = 0.1  # This delay lets the other members apply the revision that is compared.
+LOG_SECONDS: Final = 600.0  # The minimum time between log messages about members that differ.
+TIMES: Final = 2  # A piece must differ this many times in a row before the member stops.
+# After these errors, the next step retries at a newer revision.
+_NOT_NOW: Final = (Compacted, FutureRevision, Overloaded)
 
 Piece = tuple[int, bytes]
 
 
 @dataclass(slots=True)
 class _Walk:
-    """The progress through the keys, or through the history."""
+    """The position of one scan: through the keys, or through the history."""
 
     first: bytes
     place: bytes
-    times: int = 0  # how often in a row a quorum had another piece
+    times: int = 0  # Counts how often in a row a quorum agreed on a different piece.
 
 
 class Comparison:
-    """Used by the event loop only.
+    """Runs the comparison for one member. Used by the event loop only.
 
-    `ask`: the piece of another member; None if it has an older version or does not answer.
+    `ask` fetches a piece from another member. It returns None if that member runs an older version or does not answer.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Comparison:
         self._ask = ask
         self._keys = _Walk(FIRST_KEYS, FIRST_KEYS)
         self._history = _Walk(FIRST_EVENTS, FIRST_EVENTS)
-        self._round_revision: Revision = 0  # at which the current round through the keys began
+        self._round_revision: Revision = 0  # The revision at which the current round through the keys began.
         self._limiter = LogLimiter()
 
     def answer(self, revision: Revision, place: bytes) -> Piece:
@@ -95,7 +95,7 @@ class Comparison:
         self._task = asyncio.create_task(run())
 
     def stop(self) -> None:
-        """Once after `start`."""
+        """Stop comparing. Call it once, after `start`."""
         self._task.cancel()
 
     async def step(self, revision: Revision) -> None:
@@ -110,9 +110,9 @@ class Comparison:
             await self._compare(self._history, revision)
 
     async def _pass_new_keys(self, revision: Revision) -> None:
-        """Leave them to the next round.
+        """Skip the keys that were created during this round; the next round compares them.
 
-        Otherwise this one would never get past a queue that grows faster than it is compared.
+        Otherwise the round would never get past a queue that grows faster than it is compared.
         """
         walk = self._keys
         if walk.place == walk.first:
@@ -125,7 +125,7 @@ class Comparison:
             await asyncio.sleep(0)
 
     async def _compare(self, walk: _Walk, revision: Revision) -> None:
-        """Compare the next piece. The walk goes on if a quorum has answered, and has no other piece."""
+        """Compare the next piece. The scan advances if a quorum has answered and no quorum outvotes this member."""
         configuration = self._configuration()
         others = sorted(configuration.members() - {self._node_id})
         own = self.answer(revision, walk.place)

@@ -1,7 +1,7 @@
-"""The file `damaged/found`: all damage that a member has found in its data, one line each, until an operator deletes
-it.
+"""The file `damaged/found`: one line for each damage that a member has found in its data.
 
-Damage that was repaired is worth knowing, too: a disk or memory that has returned wrong data will do so again.
+The lines stay until an operator deletes the file. Repaired damage is listed too, because a disk or memory that has
+returned wrong data will do so again.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ _TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
 
 
 def note(directory: Path, text: str) -> None:
-    """Add a line. `directory`: the data directory. A full disk loses it: the log has it, too."""
+    """Add a line to the file in the data directory. If the disk is full, the line is lost; the log has it too."""
     when = time.strftime(_TIME, time.gmtime())
     lines = [*read(directory), f"{when} {text}"][-LINES_MAX:]
     with contextlib.suppress(OSError):
@@ -39,6 +39,6 @@ def read(directory: Path) -> list[str]:
 
 
 def recent(directory: Path, word: str) -> int:
-    """How many lines of the last day have this word."""
+    """Count the lines of the last 24 hours that contain `word`."""
     since = time.strftime(_TIME, time.gmtime(time.time() - DAY_S))
     return sum(line > since and word in line for line in read(directory))

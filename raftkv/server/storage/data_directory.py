@@ -72,7 +72,7 @@ class DataDirectory:
             raise ConfigError(f"the data directory {self.path} cannot be used: {with_repair(error)}") from error
 
     def close(self) -> None:
-        """Release the lock. The file is kept: otherwise two processes could lock two files with the same name."""
+        """Release the lock. The file is kept, or two processes could each lock a different file of that name."""
         if self._lock_descriptor is not None:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
@@ -118,9 +118,9 @@ class DataDirectory:
             )
 
     def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:
-        """Check that log and store belong to member.json. Ids come from names, so another cluster has the same ones.
+        """Check that the log and the store belong to member.json. Raises WrongDataDirectory.
 
-        Raises WrongDataDirectory.
+        Member ids cannot show this: they are derived from names, so another cluster can have the same ids.
         """
         if log is not None and log.incarnation != membership.incarnation:
             foreign = f"the log in {self.wal_path} belongs to another data directory"
@@ -133,7 +133,7 @@ class DataDirectory:
         )
 
     def is_deleted(self) -> bool:
-        """Whether the directory that was locked has been deleted or emptied, wherever it was moved. Raises OSError."""
+        """Whether the locked directory was deleted or emptied. A move does not count. Raises OSError."""
         assert self._lock_descriptor is not None, "the directory is locked"
         return os.fstat(self._lock_descriptor).st_nlink == 0
 
@@ -181,7 +181,7 @@ class DataDirectory:
         if self.is_new(disk):
             Wal.create(disk, path, identity, limits).close()
         files = Wal.read(disk, path)
-        if (stored := files.replay.identity) is not None:  # damage may have taken it
+        if (stored := files.replay.identity) is not None:  # A damaged log may have lost its identity record.
             self.check_identity(
                 stored, cluster_name=identity.cluster_name, name=identity.name, node_id=identity.node_id
             )
@@ -189,18 +189,20 @@ class DataDirectory:
 
     def _remove_temporary(self) -> None:
         for directory in (self.path, self.wal_path, self.store_path, self.snapshots_path):
-            # The store's lock and checksums have suffixes of their own.
+            # The lock file and the checksum file of a temporary store have a further suffix.
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                elif leftover.name != vote.PROOF_NAME:  # only older versions must delete that one
+                # Keep this marker. Older versions delete it as a leftover, which shows that one has run (wal/vote.py).
+                elif leftover.name != vote.PROOF_NAME:
                     leftover.unlink()
 
 
 def _overwrite_in_place(directory: Path) -> None:
-    """On btrfs, new files in `directory` keep their blocks when they are overwritten, as on other file systems.
+    """Turn off copy-on-write for new files in `directory` (btrfs).
 
-    Otherwise a full disk would refuse the writes to log segments whose blocks were reserved, and with them elections.
+    With copy-on-write, a full disk would refuse writes even to preallocated log segments, so the member could not take
+    part in elections.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -214,7 +216,10 @@ def _overwrite_in_place(directory: Path) -> None:
 
 
 def _write_pid(descriptor: int) -> None:
-    """For the message to other processes. The block is kept meanwhile: a full disk would not give it back."""
+    """Write the pid into the lock file, for the error message of a second process.
+
+    The file is truncated only after the write, so it keeps its block: a full disk could not allocate a new one.
+    """
     try:
         os.ftruncate(descriptor, os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0))
     except OSError as error:

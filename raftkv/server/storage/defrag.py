@@ -33,7 +33,7 @@ from raftkv.wire.commands import OK, Answer, failure
 
 log = logging.getLogger("raftkv.defrag")
 
-SLICE_SECONDS: Final = 0.003  # of applying, per loop iteration
+SLICE_SECONDS: Final = 0.003  # The time spent applying entries per loop iteration.
 PAUSE_SECONDS: Final = 0.002
 SLICE_BYTES: Final = 256 * 1024
 CHECK_SECONDS: Final = 0.1
@@ -124,7 +124,7 @@ class Defragmentation:
         started_s = time.monotonic()
         before_bytes = storage.store.db_size_bytes
         copy = await self._make()
-        # The old file has been replaced on disk: do not commit to it, and do not abort from now on.
+        # The old file has been replaced on disk. From here on, nothing may commit to it, and the attempt cannot abort.
         storage.commits_paused = True
         try:
             await self._catch_up(copy, finishing=True)
@@ -143,7 +143,7 @@ class Defragmentation:
         return {"before_bytes": before_bytes, "after_bytes": after_bytes, "seconds": round(seconds, 3)}
 
     async def _make(self) -> Store:
-        """Make an up-to-date copy with the store's file name. If this raises, the store is unchanged."""
+        """Make an up-to-date copy and rename it to the store's file name. If this raises, the store is unchanged."""
         storage = self._storage
         path = self._directory / f"defrag-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}"
         storage.hold_index = storage.store.durable_applied_index
@@ -159,7 +159,7 @@ class Defragmentation:
             await self._in_snapshot_thread(replace, copy.keyspace, str(self._store_path))
         except BaseException as error:
             if copy is not None and _path_of(copy) == str(self._store_path):
-                storage.on_failed(error)  # it was renamed, but perhaps not durably
+                storage.on_failed(error)  # The copy was renamed, but perhaps not durably.
                 raise
             storage.hold_index = None
             await self._in_snapshot_thread(_discard, copy, path)
@@ -180,7 +180,7 @@ class Defragmentation:
             if self._abort_reason is not None:
                 keyspace.stop_copying()
         if making.exception() is not None:
-            self._check()  # it failed because it was aborted
+            self._check()  # If an abort made the copy fail, raise the reason for the abort.
         return making.result()
 
     def _copy_in_thread(self, keyspace: LmdbKeyspace, path: Path, used_bytes: int) -> Store:
@@ -207,9 +207,8 @@ class Defragmentation:
     async def _catch_up(self, copy: Store, *, finishing: bool) -> None:
         """Apply log entries until the copy has the store's state.
 
-        With `finishing`, also wait until no commit is running.
-
-        Returns in the same loop iteration in which this is reached.
+        With `finishing`, also wait until no commit is running. Returns in the loop iteration in which the condition
+        becomes true, so the caller can switch before the store changes again.
         """
         storage = self._storage
         while not (self._replay(copy) and not (finishing and storage.is_committing)):
@@ -235,7 +234,7 @@ class Defragmentation:
                     pass
                 if time.monotonic() >= ends_s:
                     break
-        copy.leases.take_granted_or_ended()  # the store has reported them already
+        copy.leases.take_granted_or_ended()  # Discard these lease changes: the live store has reported them.
         return copy.applied_index == store.applied_index and not store.is_applying
 
     async def _commit(self, copy: Store, finishing: bool) -> None:

@@ -1,9 +1,9 @@
 """Notices that the files of a running member were deleted, moved or replaced.
 
 Open files keep working without their path, so such a member would acknowledge writes that its next start does not find.
-The journal therefore looks up the newest file of the log after every sync, before the sync counts, which costs one
-`stat`. The other files are looked up twice a second. Only a missing or different file counts: an error of the disk
-proves nothing.
+After every sync, and before it acknowledges the sync, the journal therefore checks the newest log file with one `stat`.
+The other files are checked twice a second. Only a missing or different file counts as a loss; a disk error proves
+nothing.
 """
 
 import os
@@ -23,11 +23,11 @@ _FileId: TypeAlias = tuple[int, int]  # device and inode
 
 
 class DirectoryWatch:
-    """The checks raise DiskFailure, and `loss` keeps the first finding.
+    """Checks the files of one member. A failed check raises DiskFailure, and `loss` describes the first failure.
 
-    `count_segments` says how many files the log has. `store_version` returns an object that stays the same for as long
-    as the member uses the same file as its store, None while the member itself replaces that file, and NO_STORE while
-    the file is damaged and not in use.
+    `count_segments` returns the number of log files. `store_version` returns the same object for as long as the member
+    uses the same store file. It returns None while the member itself replaces that file, and NO_STORE while the file is
+    damaged and not in use.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class DirectoryWatch:
         count_segments: Callable[[], int],
         store_version: Callable[[], object],
     ) -> None:
-        """Call it when log and store are open. Raises OSError."""
+        """The log and the store must be open. Raises OSError."""
         self.loss = ""
         self._directory = directory
         self._incarnation = membership.incarnation
@@ -46,7 +46,7 @@ class DirectoryWatch:
         self._directory_id = _identify(directory.path)
         self._has_left_path = False
         self._member_file = directory.path / "member.json"
-        self._member_file_seen = (0, 0)  # inode and time of the last change
+        self._member_file_seen = (0, 0)  # The inode and the modification time at the last check.
         self._store_seen: object = None
         self._store_id: _FileId | None = None
         self._segments: dict[str, _FileId | None] = {}  # by path
@@ -55,7 +55,7 @@ class DirectoryWatch:
 
     @property
     def is_moved(self) -> bool:
-        """Whether `check_others` has found that the directory as a whole has left its path, and it still exists."""
+        """Whether `check_others` has found the whole directory moved to another path, as opposed to deleted."""
         try:
             return self._has_left_path and not self._directory.is_deleted()
         except OSError:
@@ -67,7 +67,7 @@ class DirectoryWatch:
             self._list_log()
 
     def _list_log(self) -> None:
-        """The log adds and deletes files itself. So only its own count says whether one is missing."""
+        """List the log's files. The log adds and deletes files itself, so only its own count reveals a missing one."""
         folder = self._directory.wal_path
         try:
             paths = [str(folder / name) for _, name in list_segments(RealDisk(), str(folder))]
@@ -97,14 +97,14 @@ class DirectoryWatch:
             return
         found = _identify(path)
         if found is None and self._store_id is not None:
-            raise self._lose(str(path))  # the member replaces the file with a rename, so the path is never without one
+            raise self._lose(str(path))  # The member replaces the file by a rename, so the path always exists.
         if version is None or version is not self._store_seen:
             self._store_seen, self._store_id = version, found
         elif found != self._store_id:
             raise self._lose(str(path))
 
     def _check_member_file(self) -> None:
-        """The member writes this file anew itself, so its content decides."""
+        """Check member.json by its content, because the member itself rewrites the file."""
         try:
             status = self._member_file.stat()
         except FileNotFoundError:
@@ -126,7 +126,7 @@ class DirectoryWatch:
 
 
 def _identify(path: str | Path) -> _FileId | None:
-    """None if there is no such file. Raises OSError."""
+    """The device and inode of a file; None if it does not exist. Raises OSError."""
     try:
         status = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):

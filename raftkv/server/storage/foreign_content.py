@@ -14,13 +14,15 @@ from raftkv.errors import ConfigError
 from raftkv.server.storage.damage_notes import FOLDER
 from raftkv.server.storage.replacement import BUILDING_NAME, ENTRIES
 
-RESCUED_PREFIX: Final = "rescued-"  # of a backup that a member saved when it lost its files (server/lost_directory.py)
+# The prefix of the backup that a member saves when it loses its files (server/lost_directory.py).
+RESCUED_PREFIX: Final = "rescued-"
 NAMES_SHOWN_MAX: Final = 5
 DEPTH_MAX: Final = 4
 
-# With one of these the directory is in use, perhaps since a release that did not look at the rest.
+# Any of these shows that a member uses the directory. Other files are then ignored, because an older release may have
+# accepted them.
 _OF_A_MEMBER: Final = ("member.json", "joining.json", "replacement-[0-9]*")
-# What a start that ended early, a repair or a restore leaves behind.
+# An interrupted start, a repair or a restore can leave these behind.
 _OWN: Final = (*ENTRIES, FOLDER, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
 _HARMLESS: Final = (
     # File systems, storage appliances and Kubernetes put these on new volumes.
@@ -44,7 +46,9 @@ _HARMLESS: Final = (
 
 
 def check_no_foreign_content(path: Path) -> None:
-    """Raises ConfigError that says what was found, with the repair after the last semicolon. Changes nothing.
+    """Raise ConfigError if the directory has foreign content. Changes nothing.
+
+    The message says what was found, and its advice follows the last semicolon.
 
     A directory that is missing or cannot be read passes: opening it reports that.
     """
@@ -89,8 +93,9 @@ def _matches(entry: Path, patterns: tuple[str, ...]) -> bool:
 
 
 def _is_harmless(entry: Path, depth: int) -> bool:
-    """A folder is harmless if all in it is, such as one with certificates. etcd's own never is,
-    even without its files.
+    """Whether an entry may stay. A folder may if everything in it may, such as a folder of certificates.
+
+    etcd's folder `member` is never harmless, even if it is empty.
     """
     if _matches(entry, _HARMLESS):
         return True
@@ -101,7 +106,7 @@ def _is_harmless(entry: Path, depth: int) -> bool:
 
 
 def _etcd_data_in(entry: Path) -> Path | None:
-    """etcd's folder `member` is at the top of its volume, or one level down, as in `default.etcd/member`."""
+    """Find etcd's folder `member`: at the top of the volume, or one level down as in `default.etcd/member`."""
     return next(
         (folder for folder in (entry, entry / "member") if folder.name == "member" and os.path.isdir(folder)), None
     )

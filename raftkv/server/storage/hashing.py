@@ -8,16 +8,16 @@ from raftkv.errors import Overloaded
 from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.store.mvcc.hashing import ContentHash
 
-PAUSE_SECONDS: Final = 0.002  # between steps of a few milliseconds
-REQUESTS_MAX: Final = 16  # each reads the whole store, so the last one waits for long
+PAUSE_SECONDS: Final = 0.002  # The pause between steps, which take a few milliseconds each.
+REQUESTS_MAX: Final = 16  # Each request reads the whole store, so a longer queue would wait too long.
 
 
 class Hashing:
-    """Used by the event loop only."""
+    """Queues the hash requests of one member. Used by the event loop only."""
 
     def __init__(self, storage: StoreDriver) -> None:
         self._storage = storage
-        self._lock = asyncio.Lock()  # two at a time would block the loop twice as long
+        self._lock = asyncio.Lock()  # Two hashes at a time would block the loop twice as long.
         self._requests = 0
 
     async def hash_content(self, revision: Revision) -> ContentHash:

@@ -1,12 +1,8 @@
-"""The replica's journal on the write-ahead log.
-
-It syncs in the event loop while the disk is fast, otherwise in a thread.
+"""The replica's journal on the write-ahead log. It syncs in the event loop while the disk is fast, else in a thread.
 
 A thread costs two wake-ups per save, a sixth of a cluster's work for a write. But a slow sync in the loop delays
 heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as slow ones are
-frequent (docs/contributing/decisions/0003). Each sync that blocks the loop for a heartbeat doubles the length of the
-next series. While the loop syncs, the thread logs if it is blocked. Waiting for a processor does not count: on a busy
-machine a thread would wait for two more of them.
+frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
 
 Saves that arrive during a sync are synced together (group commit). A failed fsync stops the process, because the page
 cache can no longer be trusted. If the disk is full, the saves are kept, and the thread retries.
@@ -34,15 +30,16 @@ log = logging.getLogger("raftkv.journal")
 RETRY_FULL_DISK_SECONDS = 0.5
 STOP_POLL_SECONDS = 0.005
 WATCH_SECONDS = 0.5  # how often the idle thread checks whether a sync blocks the loop
-QUICK_SYNC_SECONDS = 0.002  # a fast sync, which may run in the loop
-SLOW_SYNC_SECONDS = 0.010  # the longest acceptable block of the loop: such a sync cancels a series of fast ones
-STALLED_SYNC_SECONDS = 0.100  # delays a heartbeat: the disk must then be fast for longer
-QUICK_SYNCS_MIN = 128  # fast syncs in a row before the loop takes over
-QUICK_SYNCS_MAX = 16_384  # the same after repeated stalls
-# A reading of ProcessorWait before each sync would cost 4 % of a single put. An older one excuses up to this much of a
-# slow sync.
+QUICK_SYNC_SECONDS = 0.002  # A sync up to this duration counts as fast.
+SLOW_SYNC_SECONDS = 0.010  # A sync of this duration or longer counts as slow, and cancels one series of fast syncs.
+STALLED_SYNC_SECONDS = 0.100  # A sync of this duration delays a heartbeat. In the loop, it doubles the required series.
+QUICK_SYNCS_MIN = 128  # The loop takes over syncing after a series of this many fast syncs.
+QUICK_SYNCS_MAX = 16_384  # Repeated stalls lengthen the required series up to this limit.
+# Reading ProcessorWait before each sync would cost 4 % of a single put, so a reading is reused for this long. A slow
+# sync can therefore be underestimated by up to this much.
 WAIT_READING_SECONDS = 0.005
-SERIES_MAX = 4  # so many series of fast syncs count, and so many slow syncs in a row may block the loop
+# The count of fast syncs is capped at this many series. So at most this many slow syncs in a row can block the loop.
+SERIES_MAX = 4
 
 
 class Save:
@@ -76,11 +73,11 @@ class _ThreadCommand(enum.Enum):
     """Commands for the thread besides saves and compactions."""
 
     STOP = enum.auto()
-    SYNC = enum.auto()  # sync what the loop has written
+    SYNC = enum.auto()  # Sync the data that the loop has already written.
 
 
 class ProcessorWait:
-    """How long the thread that created it has been ready to run and has waited for a processor, in seconds."""
+    """Measures how long the creating thread has waited for a CPU while it was runnable (run-queue delay)."""
 
     __slots__ = ("_file", "_read_at", "_read_seconds")
 
@@ -92,11 +89,11 @@ class ProcessorWait:
             self._file = -1
 
     def seconds(self) -> float:
-        """Since the thread began; 0 if the kernel does not measure it."""
+        """The total wait since the thread started; 0 if the kernel does not measure it."""
         return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
 
     def recent_seconds(self, now: float) -> float:
-        """As `seconds`, at most WAIT_READING_SECONDS ago."""
+        """Like `seconds`, but the value may be up to WAIT_READING_SECONDS old."""
         if now - self._read_at >= WAIT_READING_SECONDS:
             self._read_at, self._read_seconds = now, self.seconds()
         return self._read_seconds
@@ -120,9 +117,9 @@ class StallTimer:
         self._since = self._seen = self._measured_at = 0.0
 
     def measure(self, since: float, now: float) -> float:
-        """Seconds for which the operation that began at `since` has been running. 0: none is running.
+        """Seconds for which the operation that began at `since` has been running.
 
-        Both times are monotonic.
+        `since` is 0 if no operation is running. Both times are monotonic.
         """
         if since != self._since:
             self._since, self._seen, self._measured_at = since, 0.0, since
@@ -149,32 +146,35 @@ class WalJournal:
         self._loop = loop
         # Callbacks, set by the owner before `start` and called in the event loop.
         self.on_saved: Callable[[int], None] = _unset
-        self.on_space: Callable[[NoSpace | None], None] = _unset  # an error: the disk is full; None: it has room again
+        # Gets the error when the disk is full, and None when it has room again.
+        self.on_space: Callable[[NoSpace | None], None] = _unset
         self.on_failed: Callable[[BaseException], None] = _unset
-        # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the
-        # WAL.
+        # This callback raises if the log's files were deleted, moved or replaced (directory_watch.py). It runs in
+        # whichever thread currently uses the WAL.
         self.check_files: Callable[[], None] = lambda: None
         self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
-        self._check_at = 0.0  # by perf_counter
+        self._check_at = 0.0  # When the next full check is due, by time.perf_counter.
         self._observe_sync_seconds = observe_sync_seconds
         self._queue: TimedQueue[Save | Compaction | _ThreadCommand] = TimedQueue()
-        # Items handed to the thread and not reported back. While there are any, only the thread uses the WAL.
+        # The number of items that the thread has not reported as done. While it is above 0, only the thread uses the
+        # WAL.
         self._in_thread = 0
-        self._in_loop: list[Save] = []  # saves for the next `sync`
+        self._in_loop: list[Save] = []  # The next `sync` writes these saves in the loop.
         self._next_ticket = 1
-        self.written_bytes = 0  # since the start
-        self._written_ticket = 0  # these four are used by whichever thread uses the WAL
+        self.written_bytes = 0  # The total since the process started.
+        # The next four fields belong to whichever thread currently uses the WAL.
+        self._written_ticket = 0
         self._synced_ticket = 0
         self._disk_full = False
-        self._quick_syncs = 0  # less those that slow ones have cancelled
+        self._quick_syncs = 0  # The number of fast syncs, minus those that slow syncs have cancelled.
         self._quick_syncs_needed = QUICK_SYNCS_MIN
         self._stall_seconds_max = stall_seconds_max  # a sync that blocks the loop for longer is logged
-        self._loop_held_since = 0.0  # start of the sync that blocks the loop (monotonic, s); 0: none
+        self._loop_held_since = 0.0  # When the sync that now blocks the loop began (monotonic seconds); 0 if none does.
         self._reported_held_since = 0.0
         self._loop_wait = ProcessorWait()
         self._thread_stall, self._loop_stall = StallTimer(), StallTimer()
         self._unsaved: deque[tuple[Save, float]] = deque()  # pending saves with their start time (monotonic, s)
-        self.pending_bytes = 0  # of entries that are not durable yet
+        self.pending_bytes = 0  # The size of the entries that are not durable yet.
         self.durable_index = durable_index
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
 
@@ -217,11 +217,11 @@ class WalJournal:
 
     def compact(self, index: Index, term: Term) -> None:
         """Queue the deletion of entries up to `index`."""
-        self.sync()  # in order
+        self.sync()  # Earlier saves must reach the WAL first.
         self._hand_to_thread(Compaction(index, term))
 
     def check_files_if_idle(self) -> None:
-        """Call `check_files`, unless the thread uses the WAL: it does that after its sync."""
+        """Call `check_files` if the thread is idle. A busy thread calls it itself, after its sync."""
         if not self._in_thread:
             self.check_files()
 
@@ -236,14 +236,15 @@ class WalJournal:
 
     @property
     def refusal(self) -> str:
-        """What refused the next log segment; empty if nothing did."""
+        """Why the next log segment could not be created; empty if there was no failure."""
         return self._wal.refusal
 
     async def stop(self) -> None:
         """Finish the queue, close the log, end the thread."""
         self.sync()
         self._hand_to_thread(_ThreadCommand.STOP)
-        while self._thread.is_alive():  # without a thread that waits for it: there may be too many processes for one
+        # Poll instead of joining in a helper thread: the process limit may not allow another thread.
+        while self._thread.is_alive():
             await asyncio.sleep(STOP_POLL_SECONDS)
         self._loop_wait.close()
 
@@ -253,7 +254,7 @@ class WalJournal:
         self._queue.put(item)
 
     def _on_thread_done(self, items: int, ticket: int) -> None:
-        """The thread has finished this number of items. `ticket` 0: there was no save among them."""
+        """The thread has finished `items` items. `ticket` is the last save that became durable, or 0 if none did."""
         self._in_thread -= items
         assert self._in_thread >= 0, "an item is reported once"
         if ticket:
@@ -278,7 +279,9 @@ class WalJournal:
             self._work()
         except BaseException as error:
             with contextlib.suppress(DiskFailure):
-                self.check_files()  # the owner must learn it if this is the cause, and cannot look any more
+                # Missing files may be the cause. Check here, because the owner cannot check the log after this thread
+                # has failed.
+                self.check_files()
             self._report(self.on_failed, error)
 
     def _work(self) -> None:
@@ -295,7 +298,7 @@ class WalJournal:
                 if self._sync(wait, self._loop_wait):
                     ticket = self._synced_ticket = self._written_ticket
                 elif not stopping:
-                    self._compact(items)  # this may free the space
+                    self._compact(items)  # The disk is full, and a compaction may free space.
                     continue
             self._compact(items)
             self._report(self._on_thread_done, unreported, ticket)
@@ -340,9 +343,10 @@ class WalJournal:
             self._written_ticket = save.ticket
 
     def _sync(self, *waits: ProcessorWait) -> bool:
-        """False if the disk is full. The WAL keeps the data, and the next call retries.
+        """Sync the WAL, and update the count that decides whether the loop or the thread syncs next.
 
-        `waits`: of this thread, and of the loop if that may hold the interpreter lock meanwhile.
+        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure the
+        CPU wait of the calling thread, and of the loop if the loop may hold the GIL meanwhile.
         """
         started, waited = time.perf_counter(), 0.0
         for wait in waits:
@@ -355,7 +359,8 @@ class WalJournal:
                 self._report(self.on_space, error)
             return False
         seconds = time.perf_counter() - started
-        # After the sync and before it counts, so that no deleted file acknowledges a write.
+        # Check the file after the sync and before the acknowledgement, so that no write to a deleted file is
+        # acknowledged.
         path = self._wal.active_path
         try:
             status = os.stat(path)
@@ -366,8 +371,11 @@ class WalJournal:
             self.check_files()
             self._checked, self._check_at = found, started + WATCH_SECONDS
         self._observe_sync_seconds(seconds)
+        # Time spent waiting for a CPU does not count. On a busy machine, a thread would add two more such waits.
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
+        # A fast sync counts towards a series, and a slow one cancels a whole series. A sync that stalls the loop
+        # cancels all series and doubles the required length.
         if seconds <= QUICK_SYNC_SECONDS:
             self._quick_syncs = min(self._quick_syncs + 1, SERIES_MAX * self._quick_syncs_needed)
         elif seconds >= SLOW_SYNC_SECONDS:
@@ -387,12 +395,12 @@ class WalJournal:
         compactions = [item for item in items if isinstance(item, Compaction)]
         if not compactions:
             return
-        last = compactions[-1]  # includes the earlier ones
+        last = compactions[-1]  # The last compaction includes the earlier ones.
         try:
             self._wal.compact(last.index, last.term)
         except NoSpace:
             pass  # nothing is lost: the next compaction retries, and `has_space` is False
-        self.check_files()  # it may have begun a new file
+        self.check_files()  # The compaction may have started a new log file.
 
     def _report(self, callback: Callable[..., None], *arguments: object) -> None:
         try:

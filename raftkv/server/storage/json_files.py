@@ -1,7 +1,7 @@
-"""The small JSON files of a data directory, written durably. A bit that flips in one is flipped back.
+"""The small JSON files of a data directory. They are written durably, and a single flipped bit is corrected.
 
-Behind the JSON is its CRC-32 as 32 spaces and tabs, which the parsers of all versions skip. A file without it, or that
-a person has edited, is read as it is.
+The JSON is followed by its CRC-32, encoded as 32 spaces and tabs, which the parsers of all versions skip. A file
+without a checksum, or one that a person has edited, is read as it is.
 """
 
 import contextlib
@@ -27,7 +27,7 @@ def read(path: Path) -> Any:
 
 
 def write(path: Path, content: object) -> None:
-    """Replace the file. Raises OSError; then it is unchanged, unless only the last sync has failed."""
+    """Replace the file atomically. After an OSError the file is unchanged, unless only the directory sync failed."""
     text = json.dumps(content, indent=1).encode()
     temporary = path.with_suffix(".tmp")
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -47,16 +47,16 @@ def write(path: Path, content: object) -> None:
 
 
 def flip_back(path: Path) -> bool:
-    """Write the file again if a bit of it has flipped.
+    """Rewrite the file if one of its bits has flipped, and return whether one had.
 
-    No other process writes it. Raises OSError if it cannot be read.
+    No other process may write the file meanwhile. Raises OSError if it cannot be read.
     """
     data = path.read_bytes()
     text = _repaired(data)
     if text == data or text + _checksum(text) == data:
         return False
     log.error("flipped a bit of %s back: check the disk and the memory", path)
-    with contextlib.suppress(OSError):  # a full disk: the next start tries again
+    with contextlib.suppress(OSError):  # If the disk is full, the next start tries again.
         write(path, json.loads(text))
     return True
 
@@ -67,12 +67,12 @@ def _checksum(text: bytes) -> bytes:
 
 
 def _repaired(data: bytes) -> bytes:
-    """The JSON as it was written, or all of `data` if that is not known."""
+    """The JSON text with a flipped bit corrected. Returns `data` unchanged if the original cannot be determined."""
     text, digits = data[: -_BITS - 1], data[-_BITS:]
     if sum(digit not in (_ZERO, _ONE) for digit in digits) > 1:
         return data
     difference = crc32(text) ^ sum(1 << bit for bit, digit in enumerate(digits) if digit & _ONE)
     if difference.bit_count() <= 1:
-        return text  # at most a digit has changed
+        return text  # The text is intact; at most one digit of the checksum has changed.
     found = find(difference, len(text))
     return data if found is None else flip(text, found)

@@ -18,7 +18,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
 _POSITIVE_63_BITS = (1 << 63) - 1
-_FORMER_MEMBERS = Path("store", "former_members.json")  # in a folder that is replaced together with the data
+_FORMER_MEMBERS = Path("store", "former_members.json")  # This folder is replaced together with the data.
 
 
 def node_id_of(cluster_name: str, name: str) -> NodeId:
@@ -37,10 +37,10 @@ class Membership:
     incarnation: int
     initial_cluster: dict[str, str]  # member name -> peer address
     format: int = 1
-    cluster_id: int = 0  # of the joined cluster; initial members learn it from the log
-    # By name, of the members at the time of joining; empty for initial members.
+    cluster_id: int = 0  # The id of the cluster that this member joined. Initial members learn the id from the log.
+    # The ids of the members at the time of joining, by name. Empty for initial members.
     ids: dict[str, NodeId] = field(default_factory=dict)
-    removed: bool = False  # from the cluster; final
+    removed: bool = False  # True once the member was removed from the cluster, which is final.
 
     @classmethod
     def bootstrap(cls, cluster_name: str, name: str, initial_cluster: dict[str, str]) -> "Membership":
@@ -51,7 +51,7 @@ class Membership:
 
     @property
     def is_restored(self) -> bool:
-        """Whether a restore or a recovery has made this member. One that has joined knows the ids of others, too."""
+        """Whether a restore or a recovery created this member. Its `ids` then list only itself, unlike after a join."""
         return list(self.ids) == [self.name]
 
     def peers(self) -> dict[NodeId, tuple[str, str]]:
@@ -112,7 +112,7 @@ class Incarnations:
             raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
 
     def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
-        """The incarnation that a peer had at its first connection. That of a new peer is saved.
+        """Return the incarnation that a peer had at its first connection. For a new peer, save it first.
 
         With `may_change` this connection counts as the first one. Raises Overloaded if the incarnation cannot be saved:
         the peer is not accepted then, but may try again.

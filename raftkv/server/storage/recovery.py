@@ -1,9 +1,9 @@
 """Forced recovery and restore: makes a new cluster of one member from a survivor's data directory or from a backup.
 
 The survivor's whole log is applied, including entries that it does not know to be committed: some of them may have been
-acknowledged to clients. Entries that only the lost members had are lost. When the log is damaged, the store alone can
-be used (`keep_log`). The new data is built inside of the old directory and takes the place of the old data at the end
-(replacement.py), which is kept unchanged.
+acknowledged to clients. Entries that only the lost members had are lost. If the log is damaged, the store alone can be
+used (`keep_log`). The new data is built inside the old directory and is swapped in at the end (replacement.py). The old
+data is kept unchanged.
 """
 
 import contextlib
@@ -55,8 +55,8 @@ OTHER_SOURCES: Final = "use another member, or restore a backup"
 class Survivor:
     """Summary of a data directory for the operator. `members`: names and client addresses of the others.
 
-    `has_data` is False if the member has never received the data of a cluster, or has it only in a log that is left
-    out.
+    `has_data` is False if the member has never received the data of a cluster. It is also False if the data is only in
+    the log and the log is ignored (`keep_log=False`).
     """
 
     membership: Membership
@@ -67,9 +67,9 @@ class Survivor:
     commit_index: Index
     revision: Revision
     has_data: bool
-    log_damage: str = ""  # what was found in the log
-    lacks_entries: bool = False  # the member may have acknowledged entries behind `last_index`
-    store_loss: str = ""  # why the store cannot be used; the log then goes back to the first entry
+    log_damage: str = ""  # A description of the damage in the log, if any.
+    lacks_entries: bool = False  # True if the member may have acknowledged entries after `last_index`.
+    store_loss: str = ""  # Why the store cannot be used. Recovery then replays the log from its first entry.
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +82,11 @@ class Recovery:
     backup: Path | None
     source_cluster: str | None  # name of the cluster that the data is from; None for etcd
     is_verified: bool = True  # False for a backup without a checksum
-    limits_raised: Mapping[str, int] = field(default_factory=dict)  # so that the data of etcd fits
-    notes: Sequence[str] = ()  # what the operator should know about the data
-    size_bytes: int = 0  # of the restored store, as its quota counts it
-    keeps_revision: bool = False  # it goes on at the revision of etcd
+    # The limits that were raised so that etcd's data fits.
+    limits_raised: Mapping[str, int] = field(default_factory=dict)
+    notes: Sequence[str] = ()  # Messages about the data for the operator.
+    size_bytes: int = 0  # The size of the restored store, as the quota counts it.
+    keeps_revision: bool = False  # True if the new cluster continues at etcd's revision.
 
 
 def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
@@ -97,7 +98,8 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
         try:
             recovered = _read_log(directory, membership, store) if keep_log else None
             if recovered and not store.cluster_id:
-                # An empty store names no other members, so nobody would ask them whether the cluster still runs.
+                # An empty store lists no other members, so they could not be asked whether the cluster still runs.
+                # Replay the log in memory to find them.
                 in_memory = MemoryKeyspace()
                 _apply_rest(in_memory, recovered, limits)
                 store.close()
@@ -130,9 +132,10 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
 def _open_usable_store(
     directory: DataDirectory, membership: Membership, limits: Limits, keep_log: bool
 ) -> tuple[Store, str]:
-    """The store of a stopped member, or an empty one in memory if the log has to take its place, and the reason.
+    """Open the store of a stopped member. Returns the store, and the reason if its file is unusable.
 
-    Raises Corruption if the store is damaged, and the log does not go back to the first entry.
+    If the log must replace the store, an empty in-memory store is returned. Raises Corruption if the store is damaged
+    and the log does not go back to the first entry.
     """
     empty = Store.open(MemoryKeyspace(), limits)
     if not _has_store_file(directory):
@@ -146,7 +149,7 @@ def _open_usable_store(
         return empty, error.details.get("found", error.message)
     if store.cluster_id:
         return store, ""
-    # It has applied at most the entries before the cluster's creation. The log is then applied from its start.
+    # The store has applied at most the entries before the cluster's creation, so the log is replayed from its start.
     store.close()
     return empty, ""
 
@@ -156,16 +159,16 @@ def _has_store_file(directory: DataDirectory) -> bool:
 
 
 def _open_store(directory: DataDirectory, limits: Limits) -> Store:
-    """Raises Corruption."""
-    # LMDB reads page by page, without read-ahead. From the disk that takes thirty times as long as this pass, which
-    # brings the file into the page cache.
+    """Verify and open the store of a stopped member. Raises Corruption."""
+    # Read the file once to bring it into the page cache. LMDB reads page by page without read-ahead, which takes thirty
+    # times as long from disk.
     with directory.store_file.open("rb") as file:
         while file.read(MIB):
             pass
     try:
         check_whole(str(directory.store_file), limits.map_bytes)
     except Corruption as error:
-        # Recovery is for a cluster without a majority, in which this member cannot be replaced.
+        # Drop the usual advice to replace the member: that needs a majority, which a cluster in recovery has lost.
         found = error.message.partition(f": {REPLACE_MEMBER}")[0]
         message = f"{found}, so this member has lost its store: {OTHER_SOURCES}"
         if (sums := Path(f"{directory.store_file}{SUMS_SUFFIX}")).exists():
@@ -182,8 +185,8 @@ def recover(
 ) -> Recovery:
     """Turn a data directory into that of the only member of a new cluster. The old data is kept.
 
-    Without `keep_users` the new cluster has no users and roles, and authentication is off. Without `keep_log` it has
-    what the store has: the log is not read. Without `keep_store` it has what the log has.
+    Without `keep_users`, the new cluster has no users and roles, and authentication is off. Without `keep_log`, only
+    the store is used and the log is not read. Without `keep_store`, only the log is used.
 
     Raises ConfigError, DataDirectoryInUse, Corruption, NoSpace, DiskFailure; the directory is unchanged then.
     """
@@ -203,7 +206,7 @@ def no_data_error(path: Path, *, keep_log: bool) -> ConfigError:
 
 @contextlib.contextmanager
 def _building(path: Path) -> Iterator[DataDirectory]:
-    """A directory for the new data, below `path`, which is locked. Deleted if it is not completed."""
+    """Create a directory for the new data below `path`, which the caller has locked. It is deleted on an error."""
     check_replaceable(path)
     building = path / BUILDING_NAME
     try:
@@ -228,13 +231,14 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
                 raise no_data_error(path, keep_log=False)
             if keep_log and directory.is_new():
                 raise ConfigError(f"{path} has no log: there is nothing to recover")
-            yield _membership_of(directory), directory  # opening it may have finished a recovery
+            # Read it only now: opening the directory may have finished a recovery.
+            yield _membership_of(directory), directory
         finally:
             give_to_owner(path)
 
 
 def _membership_of(directory: DataDirectory) -> Membership:
-    """From member.json. If that is damaged or missing, the log says who the member was. Raises Corruption."""
+    """Read member.json. If it is damaged or missing, take the identity from the log. Raises Corruption."""
     error = Corruption(f"{directory.path} has no member.json, and its log does not say whose it is: {OTHER_SOURCES}")
     try:
         if (membership := load_membership(directory.path)) is not None:
@@ -251,7 +255,7 @@ def _membership_of(directory: DataDirectory) -> Membership:
 
 
 def _read_log(directory: DataDirectory, membership: Membership, store: Store) -> Recovered:
-    """What the log holds; nothing is changed. Of a damaged log, what remains. Raises Corruption, WrongDataDirectory."""
+    """Read the log, or the usable part of a damaged log. Changes nothing. Raises Corruption, WrongDataDirectory."""
     files = Wal.read(RealDisk(), str(directory.wal_path))
     directory.check_parts(membership, files.replay.identity, store.cluster_id)
     if not files.damage:
@@ -354,18 +358,20 @@ def restore(
     at_least: Mapping[str, int] | None = None,
     raises_revision: bool = False,
 ) -> Recovery:
-    """Create a data directory from a backup, for a new cluster of one member. `cluster_name` None: as in the backup.
+    """Create a data directory from a backup, for a new cluster of one member.
 
-    With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for
-    a directory that is not empty, NoSpace. The cluster has the limits of the backup; `at_least` raises some, or
-    InvalidRequest says why not.
+    If `cluster_name` is None, the name in the backup is used. With `replaces`, the directory may already have data,
+    which is moved aside. The cluster gets the limits of the backup, raised to the values in `at_least`.
 
-    A file of etcd keeps its revision and history, unless `raises_revision` or the replaced data has a higher revision.
-    The cluster gets limits that fit it.
+    An etcd file keeps its revision and history, unless `raises_revision` is set or the replaced data has a higher
+    revision. The limits are raised so that its data fits.
+
+    Raises Corruption for a damaged backup, ConfigError for a directory that is not empty, InvalidRequest if a limit
+    cannot be raised, and NoSpace.
     """
     if path.exists() and not replaces and not _has_no_member(path):
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
-    # The file is verified first, so one that is refused leaves no directory behind.
+    # The file is verified first, so a rejected file leaves no directory behind.
     with open_source(backup, limits, with_users=keep_users) as source, contextlib.closing(DataDirectory(path)) as old:
         replaced_revision = _revision_in(old, limits)
         node_id = secrets.randbits(63) or 1
@@ -390,7 +396,7 @@ def _revision_in(directory: DataDirectory, limits: Limits) -> Revision:
 
 
 def _has_no_member(path: Path) -> bool:
-    """Whether the directory is empty, or has only what a volume, a start without a cluster or a killed restore left."""
+    """Whether the directory is empty, apart from leftovers of a new volume, an unfinished start or a killed restore."""
     found = {entry.name for entry in path.iterdir()} - {BUILDING_NAME}
     return found <= ENTRIES and "member.json" not in found and not any((path / "wal").glob("*.wal"))
 

@@ -1,8 +1,8 @@
-"""Exchanges all data of a data directory for new data that was built inside of it.
+"""Replaces all data of a data directory with new data that was built inside it.
 
-The directory itself often is a mount point below a read-only parent, so it cannot be renamed. Each part is renamed
-instead. The exchange begins when the finished new data gets its final name. From then on it is completed, after a crash
-by the next process that opens the directory.
+The directory is often a mount point below a read-only parent, so it cannot be renamed. Each part is renamed instead.
+The commit point is the rename of the finished new data to `replacement-N`. After a later crash, the next process that
+opens the directory completes the replacement.
 """
 
 import os
@@ -32,7 +32,7 @@ def check_replaceable(path: Path) -> None:
 
 
 def begin_replacement(path: Path) -> Path | None:
-    """Put the data in BUILDING_NAME, which has all parts, in place of the old one. The directory is locked.
+    """Replace the old data with the complete new data in BUILDING_NAME. The caller has locked the directory.
 
     Returns where the old data is; None if there was none.
     """
@@ -55,7 +55,7 @@ def begin_replacement(path: Path) -> Path | None:
 
 
 def finish_replacement(path: Path) -> None:
-    """Complete an exchange that has begun. Can be repeated after a crash at any moment."""
+    """Complete a replacement that has begun. It can be repeated after a crash at any moment."""
     for ready in path.glob(f"{_READY_NAME}*"):
         old = path / f"{_OLD_NAME}{ready.name.removeprefix(_READY_NAME)}"
         old.mkdir(mode=0o700, exist_ok=True)
@@ -64,7 +64,7 @@ def finish_replacement(path: Path) -> None:
                 if (path / name).exists():
                     os.rename(path / name, old / name)
                 os.rename(ready / name, path / name)
-        for name in _FILES:  # replaced in one step: a data directory always has its member.json
+        for name in _FILES:  # Files are replaced atomically, so that member.json is never missing.
             if (ready / name).exists():
                 if (path / name).exists() and not (old / name).exists():
                     shutil.copy2(path / name, old / name)
@@ -77,7 +77,7 @@ def finish_replacement(path: Path) -> None:
 
 
 def give_to_owner(path: Path) -> None:
-    """Give everything in the directory to its owner: the member may run as another user than this process."""
+    """As root, chown all files to the directory's owner, because the member may run as that user."""
     owner = path.stat()
     if os.geteuid() != 0 or owner.st_uid == 0:
         return

@@ -15,12 +15,12 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, sync_direct
 if TYPE_CHECKING:
     from raftkv.server.storage.etcd_file.contents import EtcdContents
 
-ETCD_CLUSTER_NAME: Final = "default"  # an etcd cluster has none, so it gets the default of the setting
+ETCD_CLUSTER_NAME: Final = "default"  # etcd clusters have no name, so the setting's default is used.
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A file that was verified. `write_store` makes a store of it at a path, durably."""
+    """A verified file to restore from. `write_store` durably creates a store from it at the given path."""
 
     cluster_name: str
     has_checksum: bool
@@ -32,7 +32,7 @@ class Source:
 
 @contextmanager
 def open_etcd_file(path: Path, *, with_users: bool = True) -> Iterator["EtcdContents | None"]:
-    """The verified contents, or None if it is no file of etcd. Raises as `EtcdContents`."""
+    """Yield the verified contents, or None if it is not an etcd file. Raises the errors of `EtcdContents`."""
     with path.absolute().open("rb") as file:
         if not is_bbolt(file):
             yield None

@@ -1,7 +1,7 @@
-"""The scrub: a thread that compares the store's pages with their checksums, again and again.
+"""The scrub: a thread that continuously verifies the store's pages against their checksums.
 
-A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most a hundredth
-of a core, and of the disk's time a tenth. A small store is read once a second, one of a gigabyte in some minutes.
+A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most 1 % of a
+core and 10 % of the disk's time. A small store is read once a second, and a gigabyte takes some minutes.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ ROUND_SECONDS_MIN: Final = 1.0
 class Scrub:
     """Runs until `close`, or until it finds damage.
 
-    `completed_at`: when it had last read everything, by time.monotonic.
+    `completed_at` is the time at which the last full pass ended, by time.monotonic.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Scrub:
                 if not self._stopped.is_set():
                     self._loop.call_soon_threadsafe(self._on_damage, error)
                 return
-            except NoSpace:  # too few open files or too little memory, for now
+            except NoSpace:  # The process is temporarily out of file descriptors or memory.
                 pause = ROUND_SECONDS_MIN
                 continue
             now = time.monotonic()

@@ -1,16 +1,16 @@
-"""What a member does about damaged data. It destroys nothing before it is known that the data can be replaced.
+"""How a member repairs damaged data. It destroys nothing before it knows that the data can be replaced.
 
 | damaged | the member |
 |---|---|
-| a bit of the store, the log, member.json or peers.json | flips it back: the checksum names the bit |
-| more of the store, and the log goes back to the first entry | puts the store aside, and applies the log again |
-| more of the store | starts again without it. The file stays until a snapshot from the leader takes its place |
+| a bit of the store, the log, member.json or peers.json | flips it back: the checksum locates the bit |
+| more than a bit of the store, and the log is complete from entry 1 | puts the store aside, and replays the log |
+| more than a bit of the store | restarts without it. The file stays until a snapshot from the leader replaces it |
 | the store differs from that of a quorum | puts it aside, because that quorum has the data, and gets a snapshot |
-| more of the log | goes on with what remains (server/member/startup.py, wal/damage.py) |
-| more of member.json or peers.json | stops: only a person can say who it is, and whom it knows |
+| more than a bit of the log | goes on with what remains (server/member/startup.py, wal/damage.py) |
+| more than a bit of member.json or peers.json | stops: its identity and its known peers cannot be reconstructed |
 
-All errors about the store end in `repair`, from the start and from the running member. Files that were replaced are
-kept for an investigation, in the folder `damaged` of the data directory, until there are newer ones or space is short.
+Every error about the store ends in `repair`, both at startup and while running. Replaced files are kept for
+investigation in the folder `damaged` of the data directory, until newer ones arrive or space is short.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ from raftkv.server.wal.segment import DAMAGED_SUFFIX
 
 log = logging.getLogger("raftkv.repair")
 
-# Without being ready in between. A disk that damages each new store is failing.
+# The limit on repairs in a row without the member becoming ready. A disk that damages each new store is failing.
 ATTEMPTS_MAX: Final = 3
 
 # A bug could make a member diverge again and again, and it would get the whole store each time.
@@ -42,13 +42,13 @@ DIVERGENCES_PER_DAY_MAX: Final = 3
 
 _ATTEMPTS_NAME: Final = "attempts"
 
-# How `repair` tells the next program of this process what is wrong with the store. It is not saved in a file, so that a
-# later start looks at the store again: an operator may have replaced it.
+# `repair` passes the store's damage to the re-executed process in this environment variable. It is not saved in a file,
+# so a later start checks the store again: an operator may have replaced it.
 _STORE_DAMAGE_VARIABLE: Final = "_RAFTKV_STORE_DAMAGE"
 
 
 def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: bool) -> bool:
-    """Decide what to do about an error that ends the member. True: start again, and the rest follows by itself.
+    """Handle an error that has stopped the member. Returns True if a restart will complete the repair.
 
     `directory` is locked, and nothing writes to its store any more. Raises Corruption, OSError.
     """
@@ -70,7 +70,7 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
     if is_new or is_diverged:
         note(path, found)
     if repaired_pages == 0 and "offset" in error.details and is_new:
-        # A page did not have its checksum, and has it now: it was read wrongly. The second time, the store is replaced.
+        # A page failed its checksum but passes now, so the read was faulty. If this recurs, the store is replaced.
         log.error("%s. A second check finds the store intact, so this member starts again with it", found)
         _count_attempt(path)
     elif is_diverged or _has_all_entries(directory):
@@ -86,14 +86,14 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
 
 
 def take_store_damage() -> str:
-    """What `repair` has found in the store before this start, if the member is to start without it; otherwise empty."""
+    """The damage that `repair` found before this restart, if the member must start without its store; else empty."""
     return os.environ.pop(_STORE_DAMAGE_VARIABLE, "")
 
 
 def _check_and_flip_back(directory: DataDirectory) -> int | None:
-    """The number of pages in which a single bit had flipped, and is back now. None: the store has other damage.
+    """Correct single flipped bits in the store. Returns the number of repaired pages, or None for other damage.
 
-    So nothing is lost even if a bit flips on all members at a time.
+    This needs no other member, so nothing is lost even if a bit flips on all members at the same time.
     """
     try:
         sums = PageSums(str(directory.store_file), flips_back=True)
@@ -113,16 +113,16 @@ def _has_all_entries(directory: DataDirectory) -> bool:
 
 
 def can_redo(files: LogFiles, before: FindValue, after: FindValue) -> bool:
-    """Whether this log has all entries that a commit of the store has applied, and there is at least one.
+    """Whether the log can redo a commit of the store: the commit applied entries, and the log has all of them.
 
-    A commit without entries may be that of a restore, which no log repeats. Raises Unsupported.
+    A commit without entries may come from a restore, which no log can redo. Raises Unsupported.
     """
     if files.damage:
         return False
     try:
         old, new = (unpack_state(find(TABLE_NAMES[META], STATE_KEY)).applied_index for find in (before, after))
     except Corruption:
-        return False  # opening the store finds the same, and names the file
+        return False  # Opening the store reports the same damage, with the file's name.
     recovered = contents(files)
     return recovered.log_start_index <= old < new <= recovered.log_start_index + len(recovered.entries)
 
@@ -165,7 +165,7 @@ def report_log(path: Path, recovered: Recovered) -> None:
 
 
 def on_whole(path: Path) -> None:
-    """The member has all of its data again. Move the files of a damaged log to the folder for an investigation."""
+    """Clean up once the member has all its data again: reset the attempts, and move a damaged log to `damaged`."""
     try:
         (path / FOLDER / _ATTEMPTS_NAME).unlink(missing_ok=True)
         if segments := list(path.glob(f"wal/*{DAMAGED_SUFFIX}")):
@@ -180,7 +180,10 @@ def on_whole(path: Path) -> None:
 
 
 def free_space(path: Path) -> None:
-    """Delete what is kept for an investigation. Only if this member has all of its data, or a leader is sending it."""
+    """Delete the damaged files that were kept for investigation.
+
+    Call it only if this member has all its data, or a leader is sending the data.
+    """
     kept = [file for file in (path / FOLDER).glob("*") if file.name not in (_ATTEMPTS_NAME, NAME)]
     kept += path.glob(f"wal/*{DAMAGED_SUFFIX}")
     for file in kept:
@@ -190,9 +193,9 @@ def free_space(path: Path) -> None:
 
 
 def _count_attempt(path: Path) -> Path:
-    """Returns the folder for an investigation.
+    """Count a repair attempt, and return the folder for damaged files.
 
-    A full disk loses the count: it must not keep a store from being replaced.
+    If the disk is full, the count is lost: that must not prevent the replacement of a store.
     """
     folder = path / FOLDER
     folder.mkdir(mode=0o700, exist_ok=True)

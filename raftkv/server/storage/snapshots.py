@@ -75,7 +75,8 @@ class IncomingSnapshot:
         self._directory = directory
         self._thread = thread
         self._receiver: SnapshotReceiver | None = None
-        self.refused_index: Index = 0  # of the snapshot whose last chunk found no room; 0: it was stored
+        # The index of the snapshot whose latest chunk did not fit on disk; 0 if that chunk was stored.
+        self.refused_index: Index = 0
         for part in directory.glob(PART_PATTERN):
             if part.suffix != TEMPORARY_SUFFIX and _index_of(part) <= applied_index:
                 self._remove(part)
@@ -88,7 +89,7 @@ class IncomingSnapshot:
             assert self._receiver is not None, "there is a receiver"
             is_expected = offset == self._receiver.next_offset
             next_offset = self._receiver.write(offset, data)
-            if is_expected:  # the chunks behind one that found no room are ignored, and prove nothing
+            if is_expected:  # Chunks after a dropped one are ignored, so they do not show that there is space again.
                 self.refused_index = 0
             return next_offset
         except NoSpace as error:

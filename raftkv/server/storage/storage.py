@@ -35,15 +35,18 @@ from raftkv.server.support.logs import LogLimiter
 log = logging.getLogger("raftkv.storage")
 T = TypeVar("T")
 
-STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"  # the store of a member whose own one is damaged; the next start deletes it
-COMPACTION_PAUSE_SECONDS = 0.008  # between steps of 1 to 2 ms
-URGENT_COMPACTION_PAUSE_SECONDS = 0.001  # while the store is more than half full: writes may wait for the space
+# A member with a damaged store uses this empty one instead. The next start deletes it.
+STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"
+COMPACTION_PAUSE_SECONDS = 0.008  # The pause between compaction steps, which take 1 to 2 ms each.
+# This pause applies above half of the quota, when writes may be waiting for the space.
+URGENT_COMPACTION_PAUSE_SECONDS = 0.001
 RELEASE_PAUSE_SECONDS = 0.01
-RELEASED_PER_STEP = 4096  # events of a committed overlay; freeing them takes about a millisecond
+RELEASED_PER_STEP = 4096  # This many events of a committed overlay are freed per step, in about a millisecond.
 COMPACTION_COMMIT_SECONDS = 0.1  # minimum time between commits that only compaction needs
-COMMIT_RETRY_SECONDS = 1.0  # after a full disk
-SNAPSHOT_FAILURE_SECONDS = 10.0  # while a snapshot is needed, the next attempt fails sooner
-SNAPSHOT_LOG_SECONDS = 30.0  # between messages about snapshots that fail
+COMMIT_RETRY_SECONDS = 1.0  # The delay before a retry when the disk was full.
+# A failure is reported for this long. While a snapshot is still needed, a new attempt fails within this time.
+SNAPSHOT_FAILURE_SECONDS = 10.0
+SNAPSHOT_LOG_SECONDS = 30.0  # The minimum time between log messages about failed snapshots.
 
 
 class StoreDriver:
@@ -60,9 +63,10 @@ class StoreDriver:
         put_aside: Callable[[], None] | None = None,
         can_redo: CanRedo | None = None,
     ) -> None:
-        """With `put_aside`, `store_file` is damaged and is not opened.
+        """Open the store. For `can_redo`, see `PageSums`.
 
-        That function moves it away for the first snapshot. For `can_redo`, see `PageSums`.
+        If `put_aside` is given, `store_file` is damaged and is not opened. `put_aside` is called to move the file away
+        when the first snapshot arrives.
         """
         self._put_aside = put_aside
         self._loop = loop
@@ -75,14 +79,15 @@ class StoreDriver:
         self.snapshot_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self.chunk_thread = ThreadPoolExecutor(1, thread_name_prefix="chunks")
         for thread in (self.commit_thread, self.snapshot_thread, self.chunk_thread):
-            thread.submit(int)  # start it now: later there may be too many processes for a new thread
+            thread.submit(int)  # Start the thread now: later the process limit may not allow a new one.
         self._committing: asyncio.Future[None] | None = None
         self._next_commit_at = self._next_compaction_commit_at = 0.0
         self._compaction_handle: asyncio.TimerHandle | None = None
         self._replacing = False
-        self.refusal: RaftKVError | None = None  # all reads fail with it
-        self.hold_index: Index | None = None  # the log is kept from here on for a copy of the store (defrag.py)
-        self.commits_paused = False  # during the last step of a defragmentation
+        self.refusal: RaftKVError | None = None  # While this error is set, all reads fail with it.
+        # The log keeps the entries after this index for the defragmentation's copy (defrag.py).
+        self.hold_index: Index | None = None
+        self.commits_paused = False  # True during the last step of a defragmentation.
         self.before_install: Callable[[], Awaitable[None]] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self.full: NoSpace | None = None  # the error while the store's disk is full
@@ -112,7 +117,7 @@ class StoreDriver:
         return store
 
     def _open_keyspace(self, file: Path, can_redo: CanRedo | None = None) -> LmdbKeyspace:
-        """Slow after a snapshot was installed: all pages of a new file get their checksums."""
+        """Open an LMDB file. This is slow for a newly installed snapshot, because all its pages get checksums."""
         return LmdbKeyspace(str(file), self._limits.map_bytes, can_redo=can_redo)
 
     # replica.ports.StateMachine.
@@ -163,7 +168,7 @@ class StoreDriver:
 
     @property
     def lacks_room_for_snapshot(self) -> bool:
-        """Whether the last chunk from the leader found no space, and the log has not made that snapshot needless."""
+        """Whether the latest snapshot chunk did not fit on disk, and this member still needs that snapshot."""
         return self._incoming.refused_index > self.store.applied_index
 
     @property
@@ -206,7 +211,7 @@ class StoreDriver:
         self.on_progress()
 
     def _release_committed(self) -> None:
-        """Free the memory of what was committed in steps, also while no entries come."""
+        """Free the memory of committed changes in small steps. A timer continues this even if no entries arrive."""
         if not self.store.release_committed(RELEASED_PER_STEP):
             self._loop.call_later(RELEASE_PAUSE_SECONDS, self._release_committed)
 
@@ -238,18 +243,19 @@ class StoreDriver:
 
     @property
     def snapshot_failure(self) -> str:
-        """Why this member cannot make the snapshot that another one needs now; empty if it can, or none is needed."""
+        """Why this member cannot make a snapshot that a follower needs; empty if it can, or if none is needed."""
         is_recent = self._loop.time() - self._snapshot_failed_at < SNAPSHOT_FAILURE_SECONDS
         return self._snapshot_failure if is_recent else ""
 
     async def _make_snapshot(self, configuration: Configuration) -> None:
         reader = await self._write_snapshot(configuration)
         if reader is None:
-            await asyncio.sleep(COMMIT_RETRY_SECONDS)  # the next attempt follows at once
+            # Pause here, because reporting the failure starts the next attempt at once.
+            await asyncio.sleep(COMMIT_RETRY_SECONDS)
         self.on_snapshot_made(reader)
 
     async def _write_snapshot(self, configuration: Configuration) -> ThreadedReader | None:
-        """None: it cannot be written now, and `snapshot_failure` says why."""
+        """Write a snapshot and open it. Returns None if that fails; `snapshot_failure` then has the reason."""
         target = self._snapshots_path / f"outgoing-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}"
         try:
             made = await self.copy_to(target)
@@ -329,16 +335,16 @@ class StoreDriver:
         self.on_snapshot_installed(meta, True)
 
     def put_damaged_store_aside(self) -> None:
-        """Call it in the thread for snapshots, once a leader sends one.
+        """Move a damaged store aside, if there is one. Raises OSError.
 
-        Does nothing without a damaged store. Raises OSError.
+        Call it in the snapshot thread, once a leader sends a snapshot.
         """
         if self._put_aside is not None:
             self._put_aside()
             self._put_aside = None
 
     async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a step that fails for lack of space or open files: without its store this member can only wait."""
+        """Retry a step while it lacks disk space or file descriptors. Without a store, this member can only wait."""
         while True:
             try:
                 return await step()
@@ -349,11 +355,9 @@ class StoreDriver:
             await asyncio.sleep(COMMIT_RETRY_SECONDS)
 
     def cause_of(self, error: BaseException) -> BaseException:
-        """Why this member has stopped.
+        """Return the root cause of the error that stopped this member, and prevent further commits.
 
-        A damaged page can break any invariant, so it is looked for, for seconds per GiB.
-
-        Nothing writes to the store afterwards.
+        A damaged page can break any invariant, so all pages are checked first. That takes seconds per GiB.
         """
         keyspace, page = self.store.keyspace, 0
         assert isinstance(keyspace, LmdbKeyspace), "the daemon's store is a file"
@@ -381,7 +385,7 @@ class StoreDriver:
         """Commit the applied entries if the log has them, so that the next start replays less. Then close."""
         self._cancel_compaction()
         self.scrub.close()
-        was_replacing = self._replacing  # the store may be closed then, and the snapshot has all its data
+        was_replacing = self._replacing  # If so, the store may be closed already, and the snapshot has all its data.
         for task in list(self._tasks):
             task.cancel()
         if self._committing is not None:

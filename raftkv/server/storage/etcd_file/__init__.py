@@ -1,1 +1,1 @@
-"""Reads the database of an etcd member, for `raftkv snapshot restore`: its pages, and then what they mean."""
+"""Reads an etcd database for `raftkv snapshot restore`: bbolt.py reads the pages, contents.py interprets them."""

@@ -1,8 +1,8 @@
 """Reads a file of bbolt, the B+tree in which etcd keeps its data. A snapshot of etcd is such a file and its SHA-256.
 
-The file is a sequence of pages. Pages 0 and 1 name the root of a tree whose leaves are the buckets, and each bucket is
-a tree of keys and values. Only these two pages have checksums, so every number that is read from another page is
-checked before it is used. Numbers are little-endian, as etcd writes them on amd64 and arm64.
+The file is a sequence of pages. Pages 0 and 1 are meta pages. They point to the root of a tree whose leaves are the
+buckets, and each bucket is a tree of keys and values. Only the meta pages have checksums, so every number from another
+page is checked before it is used. Numbers are little-endian, as etcd writes them on amd64 and arm64.
 """
 
 import fcntl
@@ -15,16 +15,16 @@ from raftkv.errors import Corruption, DataDirectoryInUse, Unsupported
 
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
-_PAGE: Final = struct.Struct("<QHHI")  # number, kind, count of elements, count of further pages that it covers
+_PAGE: Final = struct.Struct("<QHHI")  # page number, kind, element count, overflow page count
 _META: Final = struct.Struct("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, end, txn
 _CHECKSUM: Final = struct.Struct("<Q")
 _BRANCH_ELEMENT: Final = struct.Struct("<IIQ")  # offset of the key from the element, its size, the child's page
 _LEAF_ELEMENT: Final = struct.Struct("<IIII")  # flags, offset of the key from the element, its size, the value's size
-_BUCKET: Final = struct.Struct("<QQ")  # root page, sequence. With root 0, the bucket's only page follows
+_BUCKET: Final = struct.Struct("<QQ")  # root page, sequence. If the root is 0, the bucket's only page follows inline.
 _BRANCH, _LEAF = 1, 2
 _META_PAGES: Final = 2
-_DEPTH_MAX: Final = 64  # far more than any tree has; it ends a cycle of pages
-_ALIGNMENT: Final = 512  # etcd recognizes the SHA-256 by the bytes beyond a multiple of this
+_DEPTH_MAX: Final = 64  # No real tree is this deep. The limit stops a cycle of pages.
+_ALIGNMENT: Final = 512  # etcd detects an appended SHA-256 by the remainder of the file size modulo this number.
 _SHA256_BYTES: Final = 32
 _PIECE_BYTES: Final = 1 << 20
 
@@ -37,14 +37,14 @@ class _Meta(NamedTuple):
 
 
 def is_bbolt(file: BinaryIO) -> bool:
-    """Whether the file begins as one of bbolt."""
+    """Whether the file begins with bbolt's magic number."""
     return os.pread(file.fileno(), 4, _PAGE.size) == _MAGIC.to_bytes(4, "little")
 
 
 class BboltFile:
     """The buckets of an open file. All methods raise Corruption if it is damaged, and OSError.
 
-    `size_bytes` and `sha256` are those of the pages, without the checksum behind them.
+    `size_bytes` and `sha256` cover the pages only, without the appended checksum.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -57,7 +57,8 @@ class BboltFile:
         self.has_checksum = total_bytes % _ALIGNMENT == _SHA256_BYTES
         self.size_bytes = total_bytes - total_bytes % _ALIGNMENT
         self.sha256 = self._verified_hash()
-        # bbolt falls back to the older of the two if the newer is damaged. That would lose writes without a word.
+        # Both meta pages must be valid. bbolt falls back to the older one if the newer one is damaged, which would
+        # silently lose writes.
         first = self._read_meta(0)
         self._meta = max(first, self._read_meta(first.page_bytes))
         if self._meta.end * self._meta.page_bytes > self.size_bytes:
@@ -65,7 +66,7 @@ class BboltFile:
         self._buckets = dict(self._in_order(self._page(self._meta.root)))
 
     def damage(self, found: str) -> Corruption:
-        """The error for this file."""
+        """Build the error that reports damage in this file."""
         return Corruption(
             f"{self._file.name} is a file of etcd, but is damaged: {found}. Save a new snapshot, or use another member"
         )
@@ -111,7 +112,7 @@ class BboltFile:
         return _Meta(transaction, page_bytes, root, end)
 
     def _page(self, number: int) -> bytes:
-        """A page, with the further ones that it covers."""
+        """Read a page together with its overflow pages."""
         descriptor, page_bytes = self._file.fileno(), self._meta.page_bytes
         if not _META_PAGES <= number < self._meta.end:
             raise self.damage(f"it refers to page {number}, which it does not have")
@@ -125,7 +126,7 @@ class BboltFile:
         last = b""
         try:
             for key, value in self._walk(root, depth=0):
-                if key <= last:  # so no page is used twice, either
+                if key <= last:  # This check also detects a page that is referenced twice.
                     raise self.damage("its keys are not in order")
                 last = key
                 yield key, value
@@ -133,7 +134,11 @@ class BboltFile:
             raise self.damage("a page has more elements than it can hold") from None
 
     def _walk(self, page: bytes, depth: int, first_key: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """`first_key` is that of the branch to this page: a damaged page number can lead to an outdated page."""
+        """Yield the keys and values below a page.
+
+        `first_key` is the key that the parent branch has for this page. It is checked because a damaged page number can
+        point to an outdated page.
+        """
         number, kind, count, _ = _PAGE.unpack_from(page)
         is_empty_bucket = kind == _LEAF and depth == 0
         if kind not in (_BRANCH, _LEAF) or depth > _DEPTH_MAX or not (count or is_empty_bucket):

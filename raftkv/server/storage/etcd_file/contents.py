@@ -34,20 +34,24 @@ from raftkv.wire.users import NAME_BYTES_MAX, READ, READWRITE
 from raftkv.wire.validate import LEASE_TTL_MS_MAX
 
 BCRYPT_COST_MAX: Final = 16
-"""Each step doubles the time of a login, for which all other logins at that member wait. This one takes seconds."""
+"""The highest accepted cost, at which a login takes seconds.
+
+Each step doubles the time of a login, and all other logins at that member wait meanwhile.
+"""
 
 _BCRYPT: Final = re.compile(rb"\$2[a-z]?\$(\d\d)\$")
 _POSITION: Final = struct.Struct(">QcQ")
 _DELETION: Final = b"t"
-_LEASE_TTL, _LEASE_REMAINING = 2, 3  # numbers of fields
+_LEASE_TTL, _LEASE_REMAINING = 2, 3  # protobuf field numbers
 _KEY_BYTES_SHOWN: Final = 60
 _WITHOUT_USERS: Final = "delete it in etcd, or restore with --without-users"
 
 
 class EtcdContents:
-    """An open file of etcd. Making it reads all of the file, so nothing is refused once a restore has begun to write.
+    """An open etcd database. The constructor checks all of it, so a restore never refuses data after it began to write.
 
-    `notes` are for the operator. `limits_needed`: those of the cluster that the data needs above their defaults.
+    `notes` has messages for the operator. `limits_needed` has the cluster limits that must be raised above their
+    defaults to hold the data.
     """
 
     def __init__(self, file: BinaryIO, *, with_users: bool = True) -> None:
@@ -88,7 +92,7 @@ class EtcdContents:
                 self.notes.append(f"etcd had the alarm CORRUPT for member {alarm.memberID:x}: its members differed")
 
     def _note_kill(self, path: Path) -> None:
-        """etcd keeps its next log file ready under a temporary name, and deletes it when it shuts down."""
+        """Warn if etcd was killed. etcd preallocates its next log file as *.tmp, and deletes it on a clean shutdown."""
         if path.match("snap/db") and (left := next(path.parent.parent.glob("wal/*.tmp"), None)):
             self.notes.append(
                 f"{left} shows that this etcd was killed, so its last writes may be missing from this file: "
@@ -103,7 +107,7 @@ class EtcdContents:
             for position, value in self.file.items(b"key"):
                 revision, _, sub = _POSITION.unpack_from(position)
                 if not value and revision <= self.compact_revision:
-                    continue  # `etcdutl snapshot restore --bump-revision` marks the new revision so
+                    continue  # `etcdutl snapshot restore --bump-revision` writes such an empty record.
                 pair, mark = kv_pb2.KeyValue.FromString(value), position[_POSITION.size :]
                 key = pair.key
                 if key and mark == _DELETION:
@@ -157,7 +161,7 @@ class EtcdContents:
             self.limits_needed[limit] = max(self.limits_needed.get(limit, 0), min(wanted, RULES[limit].highest))
 
     def _need_count(self, limit: str, count: int) -> None:
-        """A count must also be able to grow, so its limit is raised when half of it is used."""
+        """Raise a limit on a count when more than half of it is used, so that the count can still grow."""
         self._need(limit, 2 * count, headroom=1)
 
     def _need_size(self, limit: str, what: str, size_bytes: int, key: bytes) -> None:
@@ -221,12 +225,12 @@ class EtcdContents:
         return auth
 
     def _permissions_of(self, role: str, record: auth_pb2.Role) -> list[Permission]:
-        """What the role permits in etcd, with each range once, because a later grant replaces only one entry."""
+        """The role's permissions, merged to one entry per range, because a later grant replaces only one entry."""
         kinds: dict[tuple[bytes, bytes], Any] = {}
         for one in record.keyPermission:
             if not READ <= one.permType <= READWRITE:
                 raise Unsupported(f"the role {role!r} has a permission of an unknown kind: {_WITHOUT_USERS}")
-            # Older versions of etcd stored such ranges. There an empty key sorts last, and here it would sort first.
+            # Older versions of etcd stored invalid ranges. An empty key sorts last in etcd, but would sort first here.
             if not is_valid_range(one.key, one.range_end):
                 self.notes.append(
                     f"the permission of the role {role!r} from {one.key[:_KEY_BYTES_SHOWN]!r} to "
@@ -238,7 +242,7 @@ class EtcdContents:
 
 
 def _password_hash(user: str, stored: bytes) -> str:
-    """A user's bcrypt hash, or "" for any other text, which etcd stores but accepts no login for."""
+    """A user's bcrypt hash. Returns "" for any other text: etcd stores such a text, but accepts no login with it."""
     found = _BCRYPT.match(stored)
     if found and int(found[1]) > BCRYPT_COST_MAX:
         raise Unsupported(
