@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     import asyncio
 
 PORT_MAX = 65_535
-# The variable in which `raftkv dev` names the file descriptor of a member's client port.
+# `raftkv dev` passes the file descriptor of a member's client port in this environment variable.
 LISTENING_SOCKET = "RAFTKV_LISTENING_SOCKET"
 IPV4_IN_IPV6 = "::ffff:"  # prefix of an IPv4 address that connects to an IPv6 socket
 

@@ -1,9 +1,10 @@
-"""What connections to the peer port reveal about mistakes of operators: a second cluster, and a member that runs twice.
+"""Detects two operator mistakes from connections to the peer port: a second cluster, and a member that runs twice.
 
-A second cluster begins when a backup is restored, a quorum is recovered, or emptied members found a cluster, at the
-address of a member whose old cluster goes on: the others still connect to it.
-A member runs twice when its data directory was copied: its two processes
-displace each other's connection, again and again. They would also vote twice, so the one that came later is refused.
+A second cluster arises when a restore, a forced recovery or a new bootstrap takes place at the address of a member
+whose old cluster still runs. The old members keep connecting to that address.
+
+A member runs twice when its data directory was copied. The two processes keep displacing each other's connection. They
+could also vote twice, so the later process is refused.
 """
 
 import logging
@@ -15,20 +16,23 @@ from raftkv.server.transport.frames import Hello
 
 logger = logging.getLogger("raftkv.transport.conflicts")
 
-FOREIGN_SECONDS: Final = 30.0  # links connect again more often, and service managers start a process again sooner
-# A process whose connection was displaced connects again within the longest backoff. One process alone needs longer to
-# notice that a connection is broken (LinkSettings), also if it then comes from another address.
+# A conflict is reported for this long after it was last seen. Links reconnect, and service managers restart a process,
+# within this time.
+FOREIGN_SECONDS: Final = 30.0
+# A displaced process that reconnects within this time reveals a copy: it needs at most the longest backoff. A single
+# process needs longer to notice a broken connection (LinkSettings), even if it then has another address.
 RETURN_SECONDS: Final = 2.0
 
 
 TURNS_MAX: Final = 4
-# A single process displaces its own connection only after a break in the network, and not so often.
+# TURNS_MAX displacements from one origin within this time reveal a copy. A single process displaces its own connection
+# only after a network failure, and less often.
 TURNS_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a member connects from, and where it says that it listens for peers."""
+    """The host that a member connects from, and the peer address that it advertises."""
 
     host: str
     peer_address: str
@@ -38,18 +42,21 @@ class Origin:
 
 
 class Conflicts:
-    """Kept by the listener. `now` is in seconds, monotonic."""
+    """The conflicts that the listener has seen. `now` returns monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        # Set by the owner: what it knows about a member of a second cluster, for the end of the refusal.
+        # The owner sets this callback. It returns details about a member of a second cluster, which are appended to the
+        # refusal.
         self.explain_foreign: Callable[[Hello], str] = lambda hello: ""
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
         self._displaced: dict[NodeId, tuple[Origin, float]] = {}
-        self._copies: dict[NodeId, tuple[Origin, str]] = {}  # the process that is refused, and the reason
-        self._turns: dict[NodeId, list[float]] = {}  # when it displaced an open connection from the same origin
-        self._twins: dict[NodeId, tuple[str, float]] = {}  # members that run twice at one origin, and when it was seen
-        self._refused_at: dict[NodeId, float] = {}  # when such a process was refused last
+        self._copies: dict[NodeId, tuple[Origin, str]] = {}  # The origin of the refused copy, and the reason.
+        # The times at which a member displaced its open connection from the same origin.
+        self._turns: dict[NodeId, list[float]] = {}
+        # For a member that runs twice at one origin: the message, and when that was last seen.
+        self._twins: dict[NodeId, tuple[str, float]] = {}
+        self._refused_at: dict[NodeId, float] = {}  # When the copy of a member was last refused.
 
     def note_foreign(self, hello: Hello) -> None:
         """A member of another cluster with the same name has connected."""
@@ -62,7 +69,7 @@ class Conflicts:
         return [hello for _, hello in self._foreign.values()]
 
     def copies(self) -> list[str]:
-        """Members that run twice. A refused process ends, and does not count unless it is started again."""
+        """One message for each member that runs twice. A refused copy exits, and drops out unless it is restarted."""
         after = self._now() - FOREIGN_SECONDS
         refused = [reason for node_id, (_, reason) in self._copies.items() if self._refused_at[node_id] > after]
         self._twins = {node_id: seen for node_id, seen in self._twins.items() if seen[1] > after}
@@ -71,8 +78,8 @@ class Conflicts:
     def check_copy(self, hello: Hello, origin: Origin, connected: Origin | None) -> str | None:
         """The reason to refuse this connection of an accepted member; None to accept it.
 
-        `connected`: the origin of its open connection. A member that has moved displaces that once; only two running
-        processes do it in turns.
+        `connected` is the origin of the member's open connection, if it has one. A member that has moved displaces that
+        connection once. Only two running processes displace each other repeatedly.
         """
         node_id = hello.node_id
         if connected == origin:
@@ -84,9 +91,11 @@ class Conflicts:
             return None
         copy, reason = self._copies.get(node_id, (None, ""))
         if copy == origin:
+            # This origin is already known as the copy.
             self._refused_at[node_id] = self._now()
             return reason
         displaced, displaced_at = self._displaced.get(node_id, (None, 0.0))
+        # The displaced process is back at once, so both processes run. Accept it, and refuse the other from now on.
         if displaced == origin and self._now() - displaced_at < RETURN_SECONDS:
             reason = (
                 f"member {hello.name!r} runs twice, at {origin} and at {connected}, "
@@ -98,9 +107,9 @@ class Conflicts:
         return None
 
     def _note_turn(self, hello: Hello, origin: Origin) -> None:
-        """Two copies on one machine with one configuration have the same origin.
+        """Count a displacement from the same origin, and report the member if displacements are frequent.
 
-        So neither is refused, and both are reported.
+        Two copies with the same machine and configuration cannot be told apart, so neither is refused.
         """
         now, node_id = self._now(), hello.node_id
         turns = [at for at in self._turns.get(node_id, ()) if now - at < TURNS_SECONDS] + [now]

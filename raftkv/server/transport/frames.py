@@ -1,4 +1,4 @@
-"""Peer frames: bytes on a connection between two members and back, sans-IO.
+"""Encodes and decodes the frames on a connection between two members, sans-IO.
 
     frame   u32 length of the body, u32 CRC-32 (zlib) of the body, body; both numbers big-endian
     body    msgpack array of messages; a message is a flat array that starts with its type code
@@ -33,7 +33,7 @@ _CONFIGURATION_MEMBERS_MAX: Final = 1024
 
 @dataclass(slots=True)
 class Hello:
-    """The first message of both sides. `cluster_id` 0: not known yet, which matches every cluster of that name.
+    """The first message that each side sends. A `cluster_id` of 0 is unknown, and matches every cluster of that name.
 
     `address` is where the sender listens for peers. It may be new to the receiver, because the sender has moved or just
     joined.
@@ -60,8 +60,8 @@ class Refusal:
 class Goodbye:
     """The sender stops, or closes the connection on purpose: the receiver must not treat its end as a crash.
 
-    A member that stops sends it first and continues to answer. Older members only note it for the end of the
-    connection.
+    A stopping member sends it early and continues to answer. Members of older versions use it only to classify the end
+    of the connection.
     """
 
     source: NodeId
@@ -102,7 +102,7 @@ class Layout:
     code: int
     cls: type[Any]
     fields: tuple[str, ...]
-    types: tuple[type[Any], ...]  # of the whole array, the code first
+    types: tuple[type[Any], ...]  # The types of all array items, starting with the code.
     values: Callable[[Any], tuple[Any, ...]]
     integers: Callable[[_Items], tuple[int, ...]]
 
@@ -110,8 +110,8 @@ class Layout:
 def _layout(code: int, cls: type[Any], **fields: type[Any]) -> Layout:
     types = (int, *fields.values())
     integers = [position for position, kind in enumerate(types) if kind is int]
-    # attrgetter and itemgetter return a tuple only for two or more names: so a single field is wrapped, and 0 is listed
-    # twice.
+    # attrgetter and itemgetter return a tuple only for two or more names. So a single field is wrapped in a tuple, and
+    # position 0 is listed twice.
     getter: Callable[[Any], Any] = attrgetter(*fields)
     values = getter if len(fields) > 1 else lambda message: (getter(message),)
     return Layout(code, cls, tuple(fields), types, values, itemgetter(0, *integers))
@@ -254,7 +254,7 @@ class FrameReader:
         assert frame_bytes_max > 0, "a frame needs room"
         self.frame_bytes_max = frame_bytes_max  # raised by the owner once the handshake is over
         self.needed_message_bytes: Callable[[], int] | None = None
-        """Asked when a frame is too large, because the limits of the cluster may have been raised."""
+        """Called when a frame exceeds the limit, because the cluster's limits may have been raised meanwhile."""
         self._buffer = bytearray()
 
     @property
@@ -267,7 +267,7 @@ class FrameReader:
         buffer = self._buffer
         if not buffer and _HEADER.size <= len(data) <= self.frame_bytes_max:
             length, crc = _HEADER.unpack_from(data)
-            if length == len(data) - _HEADER.size:  # one frame, as always when a request is alone
+            if length == len(data) - _HEADER.size:  # Fast path: exactly one frame, as is usual for a single request.
                 return _decode_body(data[_HEADER.size :], crc)
         if buffer:
             buffer += data

@@ -12,21 +12,22 @@ from raftkv.common.units import NO_NODE, NodeId
 from raftkv.server.transport.frames import PROTOCOL_VERSION, Hello, Refusal, RoutedMessage
 
 # The codes of refusals.
-REMOVED: Final = "removed"  # a former member of this very cluster: it stops for good
-UNKNOWN: Final = "unknown_member"  # not a member, or its disk was replaced: without data, it may join as a new one
-FOUNDED: Final = "founded"  # as UNKNOWN, to a member that is about to found a cluster that has data
-SAME_NAME: Final = "same_name"  # a member of another cluster with the same name
-MISMATCH: Final = "mismatch"  # anything else, such as the protocol, the cluster's name or a certificate
+REMOVED: Final = "removed"  # The peer was removed from this cluster, and stops permanently.
+# The peer is not a member, or its disk was replaced. Without data, it may join as a new member.
+UNKNOWN: Final = "unknown_member"
+FOUNDED: Final = "founded"  # Like UNKNOWN, but the peer is about to bootstrap a cluster that already has data.
+SAME_NAME: Final = "same_name"  # The peer belongs to another cluster with the same name.
+MISMATCH: Final = "mismatch"  # Any other reason, such as the protocol, the cluster's name or a certificate.
 
-# Release 0.1.0 sends no code, and looks for these words in the message: for the first two, at its end. So messages keep
-# them.
+# Release 0.1.0 has no codes and searches the message for these words, so messages must keep them. The words of REMOVED
+# and FOUNDED must be at the end of the message.
 WORDS: Final = {
     REMOVED: "was removed from the cluster",
     FOUNDED: "The cluster exists already, and new members need --join",
     UNKNOWN: "is not part of this cluster",
     SAME_NAME: "both clusters are called",
 }
-DISK_REPLACED: Final = "its disk was replaced"  # means UNKNOWN, too
+DISK_REPLACED: Final = "its disk was replaced"  # These words also mean UNKNOWN.
 
 
 class Refused(NamedTuple):
@@ -36,14 +37,14 @@ class Refused(NamedTuple):
     message: str
 
     def frame(self) -> Refusal:
-        """The code travels in front of the message, because release 0.1.0 closes a connection at a further field."""
+        """Build the Refusal. The code is a prefix of the text, because release 0.1.0 rejects an additional field."""
         return Refusal(f"{self.code}: {self.message}")
 
 
 def read_refusal(frame: Refusal) -> Refused:
     """The inverse of Refused.frame, also for a peer that sends no code."""
     code, _, message = frame.reason.partition(": ")
-    if code.isidentifier():  # no message without a code begins with a single word and a colon
+    if code.isidentifier():  # A message without a code never begins with a single word and a colon.
         return Refused(code, message)
     message = frame.reason
     for code in (REMOVED, FOUNDED):
@@ -54,8 +55,8 @@ def read_refusal(frame: Refusal) -> Refused:
     return Refused(SAME_NAME if WORDS[SAME_NAME] in message else MISMATCH, message)
 
 
-# The owner's check of a Hello, especially id and incarnation; None accepts it. It raises RaftKVError if it cannot tell
-# now: the connection is closed then, and the peer tries again.
+# The owner's check of a Hello, especially of id and incarnation. It returns None to accept the peer. It raises
+# RaftKVError if it cannot decide yet; the connection is then closed, and the peer retries.
 CheckMember: TypeAlias = Callable[[Hello], Refused | None]
 
 
@@ -79,7 +80,7 @@ class PeerEvents(Protocol):
         ...
 
     def on_peer_connected(self, node_id: NodeId) -> None:
-        """Messages to the peer are sent from now on."""
+        """The link to the peer is connected, so messages to it are sent from now on."""
         ...
 
     def on_peer_unreachable(self, node_id: NodeId) -> None:

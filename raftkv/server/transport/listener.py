@@ -1,9 +1,9 @@
 """The peer port: accepts connections of other members, checks their Hello and passes on their messages.
 
-Until the Hello is accepted, a frame may have 4 KiB only, and the number of such connections is limited. So anything
-else that connects uses little memory until its deadline. When an established connection ends without a Goodbye, this is
-reported at once, because fast failover depends on it. Idle connections stay open: followers may have nothing to send
-for hours. TCP keep-alive detects peers that are gone.
+Until the Hello is accepted, frames are limited to 4 KiB, and the number of such connections is limited too. So a
+connection that is not from a member uses little memory until its deadline. When an established connection ends without
+a Goodbye, this is reported at once, because fast failover depends on it. Idle connections stay open: followers may have
+nothing to send for hours. TCP keep-alive detects peers that are gone.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ from raftkv.wire.protocol import PREFACE, new_packer
 logger = logging.getLogger("raftkv.transport.listener")
 
 BACKLOG = 128
-TLS_RECORD = b"\x16\x03"  # start of a TLS handshake; read as a frame length, it would exceed every limit
+TLS_RECORD = b"\x16\x03"  # A TLS handshake starts with these bytes. As a frame length, they would exceed every limit.
 _LOGGED_REFUSALS_MAX = 1024
 _GOODBYE_DEADLINE_S = 0.5
 _OF_HANDSHAKE: Final = (Hello, Refusal)
@@ -69,7 +69,7 @@ class Listener:
     def __init__(self, owner: ListenerOwner) -> None:
         self.owner = owner
         self.refused = 0
-        self.unauthenticated: set[IncomingConnection] = set()  # before their handshake is complete
+        self.unauthenticated: set[IncomingConnection] = set()  # These connections have not completed the handshake.
         self.established: dict[NodeId, IncomingConnection] = {}
         self._servers: list[asyncio.Server] = []
         self._handshakes: TlsHandshakes | None = None
@@ -116,9 +116,9 @@ class Listener:
                 connection.abort()
 
     def establish(self, connection: "IncomingConnection", hello: Hello) -> None:
-        """The Hello was accepted.
+        """Register a connection whose Hello was accepted.
 
-        An older connection of this member is half-open or abandoned; closing it is no reset.
+        An older connection of the same member is half-open or abandoned. It is closed, and not reported as a reset.
         """
         self.unauthenticated.discard(connection)
         older = self.established.pop(hello.node_id, None)
@@ -213,7 +213,7 @@ class IncomingConnection(asyncio.Protocol):
             self._on_hello(messages)
 
     def _refuse_client(self) -> None:
-        """A client has the address of this port instead of the client port. Tell it in its own protocol."""
+        """Tell a client, in the client protocol, that it has connected to the peer port by mistake."""
         assert self._transport is not None, "data comes from open connections"
         name = self._owner.identity.name
         error = InvalidRequest(f"this is the peer port of {name}: use its client port, by default 2379")
@@ -246,7 +246,7 @@ class IncomingConnection(asyncio.Protocol):
         self._listener.establish(self, hello)
 
     def _check_sender(self, hello: Hello) -> Refused | None:
-        """Refuses a process that shows the certificate of another member, or that is a second copy of this one."""
+        """Refuse a peer that presents another member's certificate, or that is a second copy of a running member."""
         assert self._transport is not None, "data comes from open connections"
         tls = self._owner.tls
         reason = (
@@ -261,7 +261,7 @@ class IncomingConnection(asyncio.Protocol):
         return None if reason is None else Refused(MISMATCH, reason)
 
     def _note_goodbye(self) -> None:
-        # A connection that was replaced may still bring the Goodbye of a link that its member has opened again.
+        # Ignore a late Goodbye on a replaced connection: the peer has already reconnected, so it is not stopping.
         if not self._ended_on_purpose and self._listener.established.get(self.node_id) is self:
             self._owner.on_goodbye(self.node_id)
         self._ended_on_purpose = True
@@ -270,7 +270,7 @@ class IncomingConnection(asyncio.Protocol):
         self._disarm()
         self._transport = None
         self.lost.set_result(None)
-        # A timeout is no reset: the election timeout has noticed a failed leader long before.
+        # A timeout does not count as a reset: the election timeout has detected a failed leader long before.
         reset = not self._ended_on_purpose and (exc is None or isinstance(exc, ConnectionError))
         self._listener.on_connection_lost(self, reset)
 

@@ -22,7 +22,7 @@ _REPAIRS: Final = {
 async def listen(
     factory: Callable[[], asyncio.Protocol], addresses: Sequence[str], backlog: int, sock: socket.socket | None = None
 ) -> list[asyncio.Server]:
-    """Listen on every HOST:PORT, or on none of them. Port 0 takes a free one. `sock` is bound to the first address.
+    """Listen on every HOST:PORT, or on none. Port 0 picks a free port. `sock` is already bound to the first address.
 
     The addresses may overlap, as a name and its IP address do, or a wildcard and any other. Raises ConfigError.
     """
@@ -31,7 +31,8 @@ async def listen(
     if sock is not None:
         servers.append(await loop.create_server(factory, sock=sock, backlog=backlog))
         addresses = addresses[1:]
-    # The system refuses an address that another socket covers. So the widest go first, and covered ones need no socket.
+    # The kernel refuses an address that another socket already covers. So wildcards are bound first, and covered
+    # addresses are skipped.
     for host, port in sorted(map(split_address, addresses), key=lambda address: _narrowness(address[0])):
         try:
             if host in _BOTH_FAMILIES:
@@ -47,7 +48,7 @@ async def listen(
 
 
 def bound_address(server: asyncio.Server) -> str:
-    """HOST:PORT of its first socket."""
+    """HOST:PORT of the server's first socket."""
     return join_address(*server.sockets[0].getsockname()[:2])
 
 
@@ -84,11 +85,10 @@ def _with_repair(error: OSError | UnicodeError) -> str:
 
 
 def bind_all_addresses(host: str, port: int) -> socket.socket | None:
-    """A socket for the wildcards "::" and "*", which takes IPv4 as well as IPv6.
+    """Open a socket that accepts IPv4 and IPv6 for the wildcards "::" and "*". Raises OSError.
 
-    None for any other host. Raises OSError.
-
-    asyncio would open an IPv6 socket without IPv4, unlike other servers. Where there is no IPv6, "*" means IPv4.
+    Returns None for any other host. asyncio would open an IPv6-only socket, unlike other servers. On a machine without
+    IPv6, "*" means IPv4.
     """
     if host not in _BOTH_FAMILIES:
         return None
@@ -103,7 +103,7 @@ def bind_all_addresses(host: str, port: int) -> socket.socket | None:
 
 
 def inherited_socket() -> socket.socket | None:
-    """The listening socket that the parent process has opened for the client port, for one use.
+    """The socket that the parent process has opened for the client port, if any. Only the first call returns it.
 
     Clients connect to it while this process starts, and wait for an answer instead of being refused.
     """
@@ -117,7 +117,7 @@ def inherited_socket() -> socket.socket | None:
 
 
 def accept_all(descriptor: int) -> list[socket.socket]:
-    """The connections that wait on a non-blocking listening socket, before it is closed."""
+    """Accept all pending connections of a non-blocking listening socket that is about to be closed."""
     accepted: list[socket.socket] = []
     with socket.socket(fileno=os.dup(descriptor)) as listening:
         while True:

@@ -1,8 +1,7 @@
 """The peer transport: one outgoing link per member, and the listener for their connections (listener.py).
 
-The owner (server/member/loop.py) gets batches of messages, and events of connections. It is never called back from
-within its own calls. Messages of one loop iteration share one frame and one write per peer, and log entries are encoded
-once for all peers.
+The owner (server/member/loop.py) receives message batches and connection events, never from within its own calls.
+Messages of one loop iteration share one frame and one write per peer. Log entries are encoded once for all peers.
 
 After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through
 its own link. So a link reads only a Hello, a Refusal or a Goodbye. Sending never blocks. Messages that cannot be sent,
@@ -62,8 +61,8 @@ class PeerStatistics:
     """Counters and state of one peer, for /metrics and status."""
 
     address: str
-    connected: bool = False  # the link to the peer
-    accepted: bool = False  # a connection from the peer
+    connected: bool = False  # True while the outgoing link to the peer is connected.
+    accepted: bool = False  # True while an incoming connection from the peer is established.
     connects: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -73,7 +72,7 @@ class PeerStatistics:
     queued_bytes: int = 0
     round_trip_seconds: float | None = None
     last_error: str = ""
-    refused: Refused | None = None  # by the peer, at the last attempt to connect
+    refused: Refused | None = None  # The peer's refusal of the last connection attempt, if any.
 
 
 class Link:
@@ -81,8 +80,8 @@ class Link:
 
     def __init__(self, node_id: NodeId, address: str, owner: "PeerTransport") -> None:
         self.node_id = node_id
-        self.name = ""  # of the peer; empty until it is known
-        self.answered_name = ""  # in the peer's last Hello
+        self.name = ""  # The peer's name; empty until it is known.
+        self.answered_name = ""  # The name in the peer's last Hello.
         self.statistics = PeerStatistics(address)
         self._owner = owner
         self.identity = owner.identity
@@ -96,7 +95,7 @@ class Link:
 
     @property
     def _peer(self) -> str:
-        """The peer in a log line."""
+        """The peer's name and address, for log messages."""
         return f"{self.name} at {self.statistics.address}" if self.name else self.statistics.address
 
     # Sending.
@@ -114,7 +113,8 @@ class Link:
                 logger.error("dropped a message to %s: larger than peer_frame_bytes_max", self._peer)
                 statistics.messages_dropped += 1
                 return False
-            queue_bytes_max += size_bytes  # it may be larger than the whole queue
+            # The cluster's limits allow this message, even if it exceeds the whole queue.
+            queue_bytes_max += size_bytes
         if self.queued_bytes + size_bytes > queue_bytes_max:
             statistics.messages_dropped += 1
             return False
@@ -162,7 +162,7 @@ class Link:
             self.wake()
 
     async def run(self) -> None:
-        """Connect, and reconnect after errors, until cancelled. Then say goodbye."""
+        """Connect, and reconnect after errors, until cancelled. Then send a Goodbye."""
         try:
             await self._stay_connected()
         except BaseException as error:
@@ -171,7 +171,7 @@ class Link:
         raise ended_by
 
     async def _stay_connected(self) -> None:
-        """Never returns. An error is logged when it differs from the last one."""
+        """Reconnect forever, with backoff. An error is logged only if it differs from the previous one."""
         loop = asyncio.get_running_loop()
         settings = self.settings
         backoff_ms = settings.backoff_ms_min
@@ -204,8 +204,8 @@ class Link:
 
     async def _connect(self) -> "LinkConnection":
         """A connection after its handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
-        # An outdated membership can have two members at one address. The one that is there would close the connection
-        # of the other link in favour of this attempt, and at last report that this member runs twice.
+        # An outdated membership can list two members at one address. A second connection would displace that of the
+        # other link, and the peer would eventually report that this member runs twice.
         if (other := self._owner.link_connected_to(self.statistics.address)) is not None:
             raise ClusterMismatch(self._mismatch(other.answered_name, other.node_id))
         sock = await self._dial()
@@ -225,7 +225,7 @@ class Link:
             sock.close()
             raise
         if cancellation is not None:
-            abort_handshake(sock)  # instead of cancelling it: see there
+            abort_handshake(sock)  # The task is not cancelled; `abort_handshake` explains why.
             await asyncio.wait([starting])
             if starting.cancelled() or starting.exception() is not None:
                 sock.close()
@@ -332,7 +332,7 @@ class Link:
         self.flush()
 
     def on_connection_lost(self, connection: "LinkConnection") -> None:
-        """Called at once, so that nothing more is written to this connection."""
+        """Drop the connection and its queue. Called synchronously, so that nothing more is written to it."""
         if connection is self._connection:
             self._connection = None
             self.statistics.connected = False
@@ -505,11 +505,14 @@ class PeerTransport:
         self.identity = identity
         self.limits = limits
         self.needed_message_bytes: Callable[[], int] = lambda: 0
-        """What the limits of the cluster need. A message of this size passes, even if `limits` are lower."""
+        """Returns the message size that the cluster's limits require.
+
+        Such a message passes even if `limits` are lower.
+        """
         self.settings = settings or LinkSettings()
         self.check_member = check_member
         self.tls = tls
-        self.draw = draw  # in [0, 1): the jitter of the backoff
+        self.draw = draw  # Returns a random number in [0, 1) for the jitter of the backoff.
         self._events = events
         self._listener = Listener(self)
         self._links: dict[NodeId, Link] = {}
@@ -557,7 +560,7 @@ class PeerTransport:
             self._listener.close_refused()
 
     def send(self, messages: Sequence[RoutedMessage], *, at_once: bool = False) -> bool:
-        """Send messages at the end of this loop iteration, or before returning. Returns whether all could be queued.
+        """Send messages at the end of this loop iteration, or now with `at_once`. Returns whether all were queued.
 
         Those that cannot be queued are dropped, and their peer is reported as unreachable.
         """

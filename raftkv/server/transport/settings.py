@@ -21,9 +21,11 @@ class LinkSettings:
     handshake_deadline_ms: Milliseconds = 2_000
     backoff_ms_min: Milliseconds = 50
     backoff_ms_max: Milliseconds = 1_000
-    stall_timeout_ms: Milliseconds = 3_000  # without progress in sending, also when the peer does not read
-    unauthenticated_connections_max: int = 64  # above it: accepted and closed at once
-    write_buffer_bytes_high: int = 1 * MIB  # above it: messages wait in the queue of limits.peer_send_queue_bytes_max
+    # A connection is aborted if sending makes no progress for this long, for example because the peer does not read.
+    stall_timeout_ms: Milliseconds = 3_000
+    unauthenticated_connections_max: int = 64  # Further connections are accepted and closed at once.
+    # Above this size, messages wait in the link's queue (limits.peer_send_queue_bytes_max).
+    write_buffer_bytes_high: int = 1 * MIB
 
     def __post_init__(self) -> None:
         assert 0 < self.backoff_ms_min <= self.backoff_ms_max, "the backoff grows"
@@ -34,8 +36,8 @@ def tune_socket(sock: socket.socket, stall_timeout_ms: Milliseconds) -> None:
     """Disable Nagle's algorithm, and detect a peer that is gone. Options that the platform lacks are skipped."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # Keep-alive covers idle connections, TCP_USER_TIMEOUT unacknowledged data: retransmission alone takes 15 minutes to
-    # fail.
+    # Keep-alive covers idle connections, and TCP_USER_TIMEOUT covers unacknowledged data. Without the timeout,
+    # retransmission takes 15 minutes to fail.
     for option, value in (
         ("TCP_KEEPIDLE", max(1, stall_timeout_ms // 2000)),
         ("TCP_KEEPINTVL", 1),

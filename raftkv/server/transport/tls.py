@@ -1,7 +1,6 @@
-"""TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming
-connections.
+"""TLS for both ports: reloads certificates when their files change, and runs the handshakes of incoming connections.
 
-New connections use the new certificates, open ones keep theirs. If a new file cannot be used, or other members
+New connections use the new certificates, and open ones keep theirs. If a new file cannot be used, or other members
 would refuse it, the previous certificates stay in use, and the log and the status say why. A connection's protocol
 object is created after its TLS handshake.
 """
@@ -46,22 +45,21 @@ class TlsFiles(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """What the files of a port contained at one time."""
+    """The contexts and expiry times from one load of a port's files."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
     # The earliest expiry in the certificate file and in the CA file, in seconds since 1970. A file that cannot be
     # parsed is left out.
     ends: dict[str, float]
-    own_end: float  # of the first certificate in the certificate file; infinite if it cannot be parsed
+    own_end: float  # The expiry of the first certificate in the certificate file; infinite if it cannot be parsed.
 
 
 class TlsContexts:
     """The TLS contexts of one port: for its incoming connections, and for outgoing ones with the same certificate.
 
-    `refusal` returns why the other side would refuse these certificates, or None. By default, only their
-    end is checked.
-    Raises ConfigError for files that cannot be used.
+    `refusal` returns why the other side would refuse these certificates, or None. By default, only the expiry is
+    checked. Raises ConfigError for files that cannot be used.
     """
 
     def __init__(
@@ -81,7 +79,7 @@ class TlsContexts:
         self._failed_stamp: list[tuple[int, int, int] | None] = []
         self._checked_at = self._expiry_checked_at = self._retry_at = clock()
         self.reloads = self.reloads_failed = 0
-        self.reload_error = ""  # why the files on disk are not in use; empty if they are
+        self.reload_error = ""  # Why the files on disk are not in use; empty if they are.
         self._loaded = self._load()
         self._warn_of_refusal()
         self._check_expiry()
@@ -109,7 +107,7 @@ class TlsContexts:
     def reload_if_changed(self) -> None:
         """Reload the certificates if their files have changed. The files are checked at most once per second.
 
-        Called at every new connection, and regularly: a member may run for months with the same connections.
+        Called for every new connection, and also periodically, because a member may keep its connections for months.
         """
         now = self._clock()
         if now - self._checked_at < CHECK_INTERVAL_S:
@@ -125,14 +123,14 @@ class TlsContexts:
             return
         try:
             loaded = self._load()
-            # This member can test only with its own CA file, which need not be that of the others. So the test counts
-            # only if the certificates in use pass it. Expired ones do not, and are always replaced.
+            # This member can test only with its own CA file, which may differ from that of the others. So a failed test
+            # counts only if the certificates in use pass it. Expired certificates fail it, so they are always replaced.
             if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
                 self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
                 raise ConfigError(reason)
         except ConfigError as error:
             # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key
-            # gets its owner a moment later, which changes no time stamp. So try again until they can be used.
+            # is chowned a moment later, which leaves its mtime unchanged. So retry until the files are usable.
             self.reload_error = error.message
             if stamp != self._failed_stamp:
                 self._failed_stamp = stamp
@@ -146,7 +144,7 @@ class TlsContexts:
         self._check_expiry()
 
     def _refusal_if_expired(self, loaded: Loaded) -> str | None:
-        """Only the member's own certificate counts: a client may not need the other certificates of the file."""
+        """Check the expiry of the member's own certificate only: a client may not need the others in the file."""
         path = self.files.cert_file
         return f"clients would refuse {path}: it has expired" if loaded.own_end < self._wall_clock() else None
 
@@ -195,7 +193,7 @@ def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = loaded.client.wrap_bio(to_client, to_server, server_hostname=host)
     server = loaded.server.wrap_bio(to_server, to_client, server_side=True)
-    # Both sides must end: in TLS 1.3, the server verifies the client's certificate after the client has ended.
+    # Both sides must finish: in TLS 1.3, the server verifies the client's certificate after the client has finished.
     waiting = [client, server]
     for _ in range(HANDSHAKE_ROUNDS_MAX):
         for side in tuple(waiting):
@@ -235,7 +233,7 @@ def _read(path: str) -> str:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
     except OSError as error:
-        # The whole path shows that a relative one starts at the working directory, which is / under systemd.
+        # Report the absolute path: a relative one starts at the working directory, which is / under systemd.
         raise ConfigError(f"cannot read {os.path.abspath(path)}: {error.strerror or error}") from error
 
 
@@ -323,8 +321,8 @@ class TlsHandshakes:
 
     `make` creates a connection's protocol after its handshake.
 
-    With `ssl=` instead, asyncio would use one context for ever, start any number of handshakes, and report none that
-    fails.
+    This replaces the `ssl=` argument, with which asyncio would never reload the context, would not limit the number of
+    handshakes, and would not report failed ones.
     """
 
     def __init__(
@@ -340,13 +338,17 @@ class TlsHandshakes:
         self._handshakes_max = handshakes_max
         self._on_refused = on_refused  # called with the reason and the remote address
         self.running: dict[asyncio.Task[None], socket.socket] = {}  # the oldest first
-        self._aborted: set[asyncio.Task[None]] = set()  # ended here, so not logged as failures
+        # These handshakes were aborted on purpose, so they are not logged.
+        self._aborted: set[asyncio.Task[None]] = set()
 
     def __call__(self) -> asyncio.Protocol:
         return _Accepted(self)
 
     def start(self, transport: asyncio.Transport) -> None:
-        """Take the socket from a transport that has read nothing yet. `start_tls` could come after its first read."""
+        """Take over the socket of a transport that has read nothing yet, and start the handshake.
+
+        `loop.start_tls` is not used, because the transport could read data before it takes effect.
+        """
         host = remote_host(transport.get_extra_info("peername"))
         try:
             sock = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
@@ -381,8 +383,8 @@ class TlsHandshakes:
         self._aborted.discard(task)
 
     async def _encrypt(self, sock: socket.socket, host: str) -> None:
-        # The event loop closes its socket when a handshake fails, and the alert that tells the client why would be
-        # lost.
+        # The event loop closes its socket when a handshake fails. Keep a duplicate, so that the TLS alert with the
+        # reason can still be sent to the client.
         for_alert = sock.dup()
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
