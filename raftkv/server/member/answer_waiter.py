@@ -43,7 +43,10 @@ class AnswerWaiter:
 async def ask(
     submit: Callable[[Group], None], command: Command, deadline_ms: Milliseconds, size_bytes: int = 0
 ) -> Answer:
-    """The answer to a command in the member's own name. `submit`: a method of Service. Raises RaftKVError."""
+    """Submit a command as the member itself and await the answer.
+
+    `submit` is a method of Service. Raises RaftKVError.
+    """
     waiter = AnswerWaiter()
     submit(Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=MEMBER))
     return await waiter.answer()

@@ -1,4 +1,4 @@
-"""Which build of raftkv runs in which interpreter: both decide how fast it is (docs/performance.md)."""
+"""Describes the build of raftkv and of the interpreter. Both affect the speed (docs/performance.md)."""
 
 import sysconfig
 from typing import Final
@@ -7,11 +7,11 @@ from raftkv.server.raft import state
 
 
 def is_optimized_python() -> bool:
-    """Whether this interpreter was built with a profile. `make` then empties the flag that would use one."""
+    """Whether CPython was built with profile-guided optimization. Such a build leaves PGO_PROF_USE_FLAG empty."""
     return not sysconfig.get_config_var("PGO_PROF_USE_FLAG")
 
 
-# As in the status of a member.
+# The member's status shows this text.
 BUILD: Final = (
     f"{'plain' if state.__file__.endswith('.py') else 'compiled'},"
     f" {'optimized' if is_optimized_python() else 'unoptimized'} Python"

@@ -41,7 +41,7 @@ class DivergenceReporter:
         self._reported = set(mismatches)
 
     def errors(self) -> list[str]:
-        """For the status."""
+        """The divergence errors for the member's status."""
         return [f"diverged: {self._describe(node_id, mismatch)}" for node_id, mismatch in self.mismatches().items()]
 
     def _describe(self, node_id: NodeId, mismatch: Mismatch) -> str:

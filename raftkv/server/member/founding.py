@@ -1,12 +1,12 @@
-"""Whether a member without data may found a cluster. SANS-IO.
+"""Decides whether a member without data may found (bootstrap) a cluster. Sans-IO.
 
 An empty data directory does not prove that the cluster is new: disks get lost, and volumes are not mounted. A majority
 of such members could elect a leader and serve an empty store while the member with the data is down. So with `join`
 set, a founding member neither votes nor campaigns until all members of `initial_cluster` have answered that they are
 empty.
 
-The answers are the handshakes of the peer connections. These reach every founding member, whatever `join` names, need
-no login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
+The answers come from the handshakes of the peer connections. Handshakes reach every founding member regardless of
+`join`, need no login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
 """
 
 import enum
@@ -21,17 +21,18 @@ from raftkv.server.transport.peers import PeerStatistics
 
 log = logging.getLogger("raftkv.founding")
 
-QUIET_SECONDS: Final = 2.0  # members that are started together have found each other by then
+QUIET_SECONDS: Final = 2.0  # Nothing is logged for this long, so that members started together can connect first.
 REMINDER_SECONDS: Final = 60.0
 
 
 class Answer(enum.Enum):
-    """What another member has said to one without data."""
+    """What a member without data has learned about another member."""
 
-    EMPTY = enum.auto()  # it belongs to no cluster yet
-    HAS_DATA = enum.auto()  # it has data, but cannot tell whether this member had some: it may have lost its store
-    CLUSTER_EXISTS = enum.auto()  # it belongs to a cluster in which this data directory has no place
-    LEADS = enum.auto()  # it is a leader, and takes this member for a founder that has not started before
+    EMPTY = enum.auto()  # The peer belongs to no cluster yet.
+    # The peer has data, but may have lost its store, so it cannot tell whether this member had data.
+    HAS_DATA = enum.auto()
+    CLUSTER_EXISTS = enum.auto()  # The peer belongs to a cluster that does not accept this data directory.
+    LEADS = enum.auto()  # The peer is the leader, and accepts this member as a founder that has never started before.
 
 
 class Action(enum.Enum):
@@ -43,7 +44,7 @@ class Action(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """`members`: the names of those that are waited for, or that have said that the cluster exists."""
+    """An action, and the members that cause it: those to wait for, or those that report an existing cluster."""
 
     action: Action
     members: tuple[str, ...] = ()
@@ -52,13 +53,13 @@ class Decision(NamedTuple):
 def decide_founding(others: Collection[str], answers: Mapping[str, Answer], without: Collection[str] = ()) -> Decision:
     """What a member without data does, given the current answers by name. A member that does not answer has no entry.
 
-    `others`: the other members of `initial_cluster`. `without`: those whose answer an operator has declared
-    unnecessary.
+    `others` are the other members of `initial_cluster`. `without` are the members that an operator has chosen not to
+    wait for (--found-without).
     """
     if witnesses := sorted(name for name, answer in answers.items() if answer is Answer.CLUSTER_EXISTS):
         return Decision(Action.JOIN, tuple(witnesses))
     if Answer.LEADS in answers.values():
-        # A majority has finished waiting and elected it, so a founder that has failed since then is no reason to wait.
+        # A majority has finished waiting and elected a leader. A founder that has failed since is no reason to wait.
         return Decision(Action.FOUND)
     silent = {name for name in others if name not in answers and name not in without}
     with_data = {name for name, answer in answers.items() if answer is Answer.HAS_DATA}
@@ -67,7 +68,7 @@ def decide_founding(others: Collection[str], answers: Mapping[str, Answer], with
 
 
 class FoundingWait:
-    """Collects the answers for `decide_founding` from the peer connections, and says whom this member waits for.
+    """Collects the answers for `decide_founding` from the peer connections, and reports which members are missing.
 
     `links` returns the state of the connections to the peers. `now` is in seconds, monotonic.
     """
@@ -85,7 +86,7 @@ class FoundingWait:
         self._without = without
         self._links = links
         self._now = now
-        self._cluster_ids: dict[NodeId, int] = {}  # from the last Hello of each founding member
+        self._cluster_ids: dict[NodeId, int] = {}  # The cluster id in the last Hello of each founding member.
         self._witness = ""
         self._leader = NO_NODE
         self._log_at = now() + QUIET_SECONDS
@@ -95,7 +96,8 @@ class FoundingWait:
         if hello.node_id in self._others:
             self._cluster_ids[hello.node_id] = hello.cluster_id
         elif hello.cluster_id:
-            self.on_cluster_found(hello.name)  # it has joined a cluster that has a member at this address
+            # The sender is no founder, so it has joined an existing cluster that lists a member at this address.
+            self.on_cluster_found(hello.name)
 
     def on_cluster_found(self, witness: str) -> None:
         """A cluster exists. `witness` is the name or the address of one of its members."""
@@ -110,7 +112,7 @@ class FoundingWait:
         return decide_founding(self._others.values(), self._answers(), self._without)
 
     def _answers(self) -> dict[str, Answer]:
-        """An answer counts only while its connection is open: a member that was stopped may return with its volume."""
+        """The current answers. One counts only while its connection is open: a stopped member may return with data."""
         answers = {self._witness: Answer.CLUSTER_EXISTS} if self._witness else {}
         for node_id, link in self._links().items():
             name, code = self._others[node_id], link.refused.code if link.refused else ""
@@ -125,7 +127,7 @@ class FoundingWait:
         return answers
 
     def reason(self) -> str:
-        """Whom this member waits for, and why, for its log, its status and /readyz."""
+        """Which members this one waits for, and why. The text appears in the log, the status and /readyz."""
         answers, links, awaited = self._answers(), self._links(), self.decide().members
         parts = []
         for node_id, name in self._others.items():

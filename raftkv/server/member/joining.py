@@ -1,19 +1,12 @@
 """How a member without data becomes part of a cluster: it founds a new one with others, or joins an existing one.
 
-One configuration serves all starts. `initial_cluster` says which members found the cluster; `join` says where to ask
-whether it exists already. If it does, the member asks the leader to add it. If no cluster is found, the member starts
-as a founder, and waits for the other founders (founding.py).
+The same configuration works for every start. `initial_cluster` lists the founders. `join` lists the addresses to ask
+whether the cluster already exists. If it does, the member asks the leader to add it. Otherwise the member starts as a
+founder, and waits for the other founders (founding.py).
 
-A member that has lost its data has forgotten its votes and the entries that it acknowledged. If it went on under its
-old id, it could help to elect a leader that lacks acknowledged writes. Two rules prevent that:
-
-- The others know the random incarnation of each member's data directory, and accept no votes and no acknowledgements
-  from another one (PeerRegistry). This holds even if an emptied member reaches no other member and starts as a
-  founder: it is refused, and starts again here.
-- It gets a new id, and only after an operator has removed the old member. The removal is committed by members that have
-  their data. The new one begins as a learner, and votes once it holds the log.
-
-The incarnation is saved before it is sent, so that a crash and restart add one member and not two.
+A member that has lost its data has forgotten its votes and the entries that it acknowledged. Under its old id, it could
+help to elect a leader that lacks acknowledged writes. So peers refuse a data directory with an unknown incarnation
+(PeerRegistry), and the member must join with a new id (`join`).
 """
 
 import asyncio
@@ -66,17 +59,17 @@ ANSWER_BYTES_MAX: Final = 1 << 20
 FILE_NAME: Final = "joining.json"
 
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
-# Errors that a retry does not change.
+# Retrying does not help after these errors.
 _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
-# Their messages are meant for clients, whose options a member does not have.
+# The messages of these errors name client options, which a member does not have, so `join` rewrites them.
 _LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
 
 
 class NoMembership(enum.Enum):
-    """Why no member can run on a data directory as it is."""
+    """Why a member cannot start on a data directory in its current state."""
 
-    REMOVED = enum.auto()  # it was removed from the cluster, and has not been added again
-    HAS_TO_JOIN = enum.auto()  # it has no data, and gets its membership from `join`
+    REMOVED = enum.auto()  # The member was removed from the cluster, and has not been added again.
+    HAS_TO_JOIN = enum.auto()  # The member has no data, and must get its membership from `join`.
 
 
 async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | NoMembership:
@@ -87,7 +80,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
     path = directory.path
     membership, joining = load_membership(path), _load_joining(path)
     if membership is not None and joining.get("forgets") == membership.incarnation:
-        _delete_data(directory)  # a crash interrupted it
+        _delete_data(directory)  # A crash interrupted the deletion.
         membership = None
     if membership is not None:
         if not membership.removed:
@@ -128,7 +121,7 @@ def forget_membership(directory: DataDirectory, membership: Membership) -> None:
 
 
 def _delete_data(directory: DataDirectory) -> None:
-    """member.json goes last, so that the next start continues after a crash."""
+    """Delete the member's data. member.json is deleted last, so that the next start can finish after a crash."""
     for folder in (directory.store_path, directory.snapshots_path, directory.wal_path):
         for path in folder.iterdir():
             if path.name == "lost+found":
@@ -144,13 +137,17 @@ def _delete_data(directory: DataDirectory) -> None:
 async def join(
     config: DaemonConfig, directory: Path, on_waiting: Callable[[str], None] = lambda reason: None
 ) -> Membership:
-    """Have this member added to the cluster and save its membership.
+    """Ask the cluster to add this member, and save its membership. Raises RaftKVError if it is refused.
 
-    Retries until there is an answer. Raises RaftKVError if refused. If the configuration serves other starts, too, this
-    member waits until an operator has removed its predecessor. `on_waiting` gets the reason after each attempt that
-    fails.
+    Retries until there is an answer, and calls `on_waiting` with the reason after a failed attempt.
+
+    A member that has lost its data gets a new id, and only after an operator has removed the old member. With
+    `initial_cluster` set, it waits for that. The removal is committed by members that have their data. The new member
+    begins as a learner, and votes once it holds the log. An emptied member that reaches no other member starts as a
+    founder; its peers then refuse its incarnation, and it ends up here too.
     """
     assert config.join, "there is a member to ask"
+    # The incarnation is saved before it is sent, so that a crash and restart add one member and not two.
     incarnation = _load_joining(directory).get("incarnation")
     if incarnation is None:
         incarnation = secrets.randbits(62) or 1
@@ -161,13 +158,13 @@ async def join(
     addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
     refused_by = ""  # the address of the last refusal
     while True:
-        is_named = bool(leaders)  # another member says that this one leads
+        is_named = bool(leaders)  # True if another member has named the next address as the leader.
         address = leaders.pop() if is_named else next(addresses)
         try:
             answer = await _ask(address, config, command)
         except _NO_ANSWER as error:
             reason = f"{address} does not answer: {error or type(error).__name__}"
-            # The refusal of a member says more than the silence of another one.
+            # Keep reporting one member's refusal: it is more informative than another member's silence.
             is_news = refused_by in ("", address)
         else:
             if answer[0] == OK:
@@ -184,7 +181,7 @@ async def join(
                 leaders.append(leader["address"])
                 if not is_named:
                     continue
-                # It names another one in turn. During an election two members may name each other: pause before that.
+                # The supposed leader redirects again. Pause first: during an election, two members may name each other.
             reason = f"{address}: {refusal.message}{_advice(refusal, config)}"
             is_news, refused_by = True, address
         _say(said, reason)
@@ -194,7 +191,7 @@ async def join(
 
 
 def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
-    # A new learner does not affect the quorum. So this error means that there is none now, which may change.
+    # A new learner does not affect the quorum. So this error means that there is no quorum now, which may change.
     if isinstance(refusal, QuorumWouldBeLost):
         return False
     if isinstance(refusal, MembershipRefused) and config.initial_cluster:
@@ -224,11 +221,11 @@ def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
 async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:
     """Ask at the `join` addresses until a member of a cluster answers, and call `on_found` with its address.
 
-    For a founder that waits: the members of `initial_cluster` may all have been replaced by others.
+    A waiting founder runs this, because all members of `initial_cluster` may have been replaced by others.
     """
     while True:
         await asyncio.sleep(SEARCH_AGAIN_SECONDS)
-        # A cluster with another name is no reason to end the wait. It ends the next start, with a message.
+        # A cluster with another name does not end the wait. The next start fails with a message about it.
         with contextlib.suppress(ClusterMismatch, ConfigError):
             if address := await _find_cluster(config):
                 on_found(address)
@@ -273,7 +270,7 @@ async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
 
 
 async def probe(address: str, config: DaemonConfig, command: Command | None = None) -> Answer | None:
-    """The answer to the command, or without one to the HELLO. None if none comes within SEARCH_SECONDS_MAX."""
+    """Like `_ask`, but return None if there is no answer within SEARCH_SECONDS_MAX."""
     try:
         async with asyncio.timeout(SEARCH_SECONDS_MAX):
             return await _ask(address, config, command)
@@ -287,7 +284,7 @@ def is_second_cluster(answer: Answer) -> bool:
 
 
 async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:
-    """Connect, log in, send the command, return the answer; without a command, that to the HELLO.
+    """Connect, log in, send the command and return its answer. Without a command, return the answer to the HELLO.
 
     The daemon must not depend on the client library, so it speaks the native protocol itself. Raises one of _NO_ANSWER.
     """
@@ -297,7 +294,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
         tls = client_tls(config)
         context = None if tls is None else tls.client()
         if context is not None and config.trusted_ca_file is None and config.peer_trusted_ca_file is not None:
-            # `trusted_ca_file` would also demand certificates of clients, so a cluster with passwords does not set it.
+            # Fall back to the peer CA. A cluster with passwords leaves `trusted_ca_file` unset, because that setting
+            # also requires client certificates.
             context.load_verify_locations(config.peer_trusted_ca_file)
         reader, writer = await asyncio.open_connection(host, port, ssl=context)
         try:
@@ -315,8 +313,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
                 if answer[0] != OK and answer[1] == Unreachable.code and not is_second_cluster(answer):
-                    # Its reason must not become part of this one's, or two members that wait would quote each other
-                    # forever.
+                    # Do not quote the other member's reason. Two waiting members would quote each other's reasons
+                    # without end.
                     raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
                     break
@@ -330,7 +328,7 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
         try:
             unpacker.feed(data)
             for answered_id, answer in unpacker:
-                # In this order, so that an empty answer raises LookupError.
+                # `answer[0]` is tested first, so that an empty answer raises LookupError.
                 if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
@@ -339,9 +337,10 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
 
 
 def _load_joining(directory: Path) -> dict[str, int]:
-    """`incarnation`: random, the same for all attempts. `forgets`: that of the membership whose data is deleted.
+    """Read joining.json; empty if this member is not joining. Raises Corruption.
 
-    Empty if this member is not joining. Raises Corruption.
+    `incarnation` is random, and the same for all attempts. `forgets` is the incarnation of the old membership whose
+    data is being deleted.
     """
     path = directory / FILE_NAME
     try:
@@ -370,7 +369,7 @@ def _save(config: DaemonConfig, directory: Path, incarnation: int, answer: dict[
 
 
 def _say(said: set[str], text: str) -> None:
-    """Log a reason for waiting once: the members are asked in turn, and have different reasons."""
+    """Log each reason for waiting only once. The members are asked in turn, so their reasons alternate."""
     if text not in said:
         said.add(text)
         log.warning("cannot join yet: %s", text)

@@ -22,7 +22,7 @@ log = logging.getLogger("raftkv.leadership")
 
 TRANSFER_POLL_SECONDS = 0.005
 POST_TRANSFER_POLLS = 20
-REQUEST_SECONDS_MAX = 5.0  # if there is no new leader by then, the election may take much longer
+REQUEST_SECONDS_MAX = 5.0  # A request fails if there is no new leader by then; the election may take much longer.
 
 
 class TransferRequest(NamedTuple):
@@ -50,15 +50,16 @@ class Leadership:
         self._now = now  # in seconds, monotonic
         self._members = members
         self._schedule = service.run_queue.schedule
-        self._is_stopped = is_stopped  # after a fatal error there is no progress to wait for
+        self._is_stopped = is_stopped  # After a fatal error there is no progress to wait for.
         self._requests: list[TransferRequest] = []
         self._unhealthy_leader = UnhealthyLeaderPolicy(raft)
         self._leader_priority = LeaderPriorityPolicy(raft)
-        self._has_transferred = False  # for a shutdown
-        self.transfers_started = 0  # by this member itself, not on request
-        self.stalled_seconds = 0.0  # duration of the fsync that is stalled; 0: none is
+        # True if this member still led when its shutdown began, or won an election during it.
+        self._has_transferred = False
+        self.transfers_started = 0  # Counts the transfers that this member started without a request.
+        self.stalled_seconds = 0.0  # How long the current fsync has been stalled; 0 if none is.
 
-    # On request.
+    # Transfers on request.
 
     def transfer(self, target: NodeId | None, done: Callable[[Answer], None]) -> None:
         """Transfer leadership; `done` gets the answer when there is a new leader, or the error."""
@@ -89,7 +90,7 @@ class Leadership:
                 request.done([OK, {"leader": leader}])
 
     def tick(self) -> None:
-        """After the core's tick: answer requests whose transfer was aborted or whose deadline has passed."""
+        """Fail the requests whose transfer was aborted or whose deadline has passed. Call it after the core's tick."""
         if not self._requests:
             return
         if self._raft.role == LEADER and not self._raft.is_transferring:
@@ -108,10 +109,10 @@ class Leadership:
     def _name(self, node_id: NodeId) -> str:
         return name_of(node_id, self._members())
 
-    # By this member itself.
+    # Transfers that this member starts itself.
 
     def start_transfer(self, reason: str) -> bool:
-        """Start a transfer to the best voter, if this member leads. False: no voter can take over."""
+        """Start a transfer to the best voter, if this member leads. Returns False if no voter can take over."""
         if self._raft.role != LEADER or self._raft.is_transferring:
             return True
         try:
@@ -153,7 +154,7 @@ class Leadership:
     def check_priorities(self, *, is_healthy: bool) -> None:
         """Transfer leadership to a caught-up member with a higher priority.
 
-        Call it after `check_resources`, as often.
+        Call it after each `check_resources`.
         """
         priorities = {member["id"]: member["priority"] for member in self._members()}
         target = self._leader_priority.transfer_to_preferred(int(self._now() * 1000), priorities, is_healthy=is_healthy)
@@ -179,11 +180,11 @@ class Leadership:
         self._unhealthy_leader.on_snapshot_made()
 
     async def transfer_before_stop(self, deadline: float) -> None:
-        """For a shutdown: transfer leadership to the most caught-up voter that does not stop, too.
+        """Before a shutdown, transfer leadership to the most caught-up voter that is not stopping too.
 
         `deadline` is in seconds of `now`.
         """
-        # A candidate may have the votes already: then it becomes leader, and transfers.
+        # A candidate may already have the votes. Wait until it becomes leader, and then transfer.
         while self._now() < deadline and self._raft.role in (LEADER, CANDIDATE) and not self._is_stopped():
             is_leader = self._raft.role == LEADER
             if is_leader and not self._raft.is_transferring and not self.start_transfer("this member shuts down"):
@@ -192,9 +193,10 @@ class Leadership:
             await asyncio.sleep(TRANSFER_POLL_SECONDS)
 
     async def drain(self, deadline: float) -> None:
-        """For a shutdown, after the transfer: refuse new requests, and answer those in progress."""
+        """Refuse new requests, and wait for the answers to those in progress. Follows the transfer at shutdown."""
         self._service.begin_shutdown()
-        # Followers that do not know the new leader yet still forward to this member; it answers that nothing was done.
+        # Followers that do not know the new leader yet still forward to this member. Stay briefly to refuse their
+        # requests, so that they know that nothing was done.
         polls_left = POST_TRANSFER_POLLS if self._has_transferred else 0
         while self._now() < deadline and not self._is_stopped() and (polls_left > 0 or not self._service.is_idle):
             polls_left -= 1

@@ -1,9 +1,9 @@
 """Runs one member's Replica in the asyncio event loop: ticks, events and errors.
 
-Events (messages, requests, completed saves and commits, ticks) only schedule work (RunQueue). One turn per
-iteration of the event loop does it, so that everything that arrived together forms one batch; what comes alone gets
-its turn at once. An error in the core stops the
-member, because a replica that broke an invariant must not vote.
+Events (messages, requests, completed saves and commits, ticks) only schedule work in the RunQueue. One turn per
+iteration of the event loop does that work, so everything that arrived together forms one batch. A single event on an
+idle member gets its turn at once. An error in the core stops the member, because a replica that broke an invariant must
+not vote.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ log = logging.getLogger("raftkv.loop")
 
 HOUSEKEEPING_TICKS = 20  # half a second at 25 ms
 MEMORY_TICKS = 4
-FIRST_ELECTION_CHECK_SECONDS = 0.05  # the first election begins a heartbeat after the first connection
+FIRST_ELECTION_CHECK_SECONDS = 0.05  # The first election begins one heartbeat after the first connection.
 
 
-# It also advances while the machine is suspended, when CLOCK_MONOTONIC of Linux stands still. So a leader that wakes up
-# knows that its lease for reads has ended, and that nobody could renew the leases of clients.
+# CLOCK_BOOTTIME also advances while the machine is suspended, unlike Linux's CLOCK_MONOTONIC. So a leader that resumes
+# knows that its read lease has expired, and that clients could not renew their leases meanwhile.
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -52,9 +52,9 @@ def monotonic_ms() -> int:
 
 
 def fatal_error_of(context: Mapping[str, Any]) -> BaseException | None:
-    """The error of an exception handler's context, if it must stop the member.
+    """The error in the context of an asyncio exception handler, if it must stop the member.
 
-    Others, like too many open files, need not.
+    Returns None for other errors, such as too many open files.
     """
     error = context.get("exception")
     return error if isinstance(error, AssertionError | DiskFailure | Corruption | lmdb.Error) else None
@@ -65,10 +65,11 @@ class PeerNetwork:
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
-        self.transport: PeerTransport | None = None  # set once it listens; until then messages are dropped
+        # It is set once the peer port listens. Until then, messages are dropped.
+        self.transport: PeerTransport | None = None
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send now: not in the next loop iteration, and before the journal's thread takes the interpreter lock."""
+        """Send now instead of in the next loop iteration, before the journal's thread takes the GIL."""
         if self.transport is not None:
             self.transport.send(messages, at_once=True)
 
@@ -133,9 +134,10 @@ class ReplicaLoop:
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
-        self.before_first_election: Callable[[], None] = lambda: None  # may end `founding`, or stop this member
-        self.founding: FoundingWait | None = None  # while it is set, the core gets neither ticks nor messages
-        self.may_elect = True  # while it is not set, the core gets no ticks
+        # This callback may end `founding`, or stop this member.
+        self.before_first_election: Callable[[], None] = lambda: None
+        self.founding: FoundingWait | None = None  # While this is set, the core gets neither ticks nor messages.
+        self.may_elect = True  # While this is False, the core gets no ticks.
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -172,11 +174,11 @@ class ReplicaLoop:
             self._loop.call_soon(self._turn)
 
     def on_messages(self, messages: Sequence[Any]) -> None:
-        """All messages of one read from a peer's socket."""
+        """Handle all messages of one read from a peer's socket."""
         if self._stopped or (self.founding is not None and not self._ends_waiting(self.founding, messages)):
             return
-        # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next
-        # iteration.
+        # If a turn is already scheduled, it handles these messages too. Otherwise the turn runs at the end of this
+        # method, which saves a loop iteration.
         run_queue = self._run_queue
         was_idle, run_queue.is_awake = not run_queue.is_awake, True
         try:
@@ -206,14 +208,17 @@ class ReplicaLoop:
             run_queue.is_awake = False
 
     def _ends_waiting(self, founding: FoundingWait, messages: Sequence[Any]) -> bool:
-        """A member that waits for the other founders gives no vote. But it follows a leader that they have elected."""
+        """Whether these messages end the wait for the other founders.
+
+        A waiting member does not vote, but it follows a leader that the others have elected.
+        """
         if any(type(message) in (AppendEntries, Heartbeat) for message in messages):
             founding.on_leader_message(messages[0].source)
             self.before_first_election()
         return self.founding is None
 
     def on_peer_connected(self, node_id: NodeId) -> None:
-        """A link to that peer is open: the first election of a new cluster begins soon, and waiting reads go on."""
+        """A link to the peer has connected. A new cluster may now hold its first election, and waiting reads resume."""
         self.before_first_election()
         self._loop.call_later(FIRST_ELECTION_CHECK_SECONDS, self.before_first_election)
         if not self._stopped:
@@ -227,12 +232,12 @@ class ReplicaLoop:
         self._run_queue.schedule()
 
     def on_peer_stopping(self, node_id: NodeId) -> None:
-        """That peer stops soon, and takes no leadership any more."""
+        """The peer is about to stop, so leadership must not be transferred to it."""
         self._raft.on_peer_stopping(node_id)
         self._run_queue.schedule()
 
     def on_peer_started(self, node_id: NodeId) -> None:
-        """That peer runs: it has connected to this member."""
+        """The peer has connected to this member, so it is running."""
         self._raft.on_peer_started(node_id)
         self._service.on_peer_connected(node_id)
 
@@ -261,7 +266,7 @@ class ReplicaLoop:
         self._replica.on_snapshot_installed(meta, ok=ok)
 
     def on_space(self, error: NoSpace | None) -> None:
-        """A save waits because the disk is full, or (None) has completed."""
+        """A save waits because the disk is full. With None, that save has completed."""
         self._waiting_for_space = error
         self._check_resources()
 
@@ -274,7 +279,7 @@ class ReplicaLoop:
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
         # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
-        # The member may still repair itself. If it cannot, its last line has the advice to replace it (main.py).
+        # Omit the advice to replace the member, which may still repair itself. If it cannot, main.py logs that advice.
         cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
         log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
@@ -286,8 +291,9 @@ class ReplicaLoop:
         return [f"{fatal.code}: {fatal.message}" for fatal in (fatal,) if fatal is not None] + self.divergence.errors()
 
     def _on_unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Errors in callbacks outside of a turn. asyncio only logs them,
-        but a broken invariant must stop the member.
+        """Handle an error in a callback outside a turn.
+
+        asyncio would only log it, but a broken invariant must stop the member.
         """
         error = fatal_error_of(context)
         if error is not None:
@@ -301,7 +307,7 @@ class ReplicaLoop:
     # One iteration.
 
     def _turn(self) -> None:
-        """A turn may leave work for the next one, as when its sync has committed entries."""
+        """Run one turn. Schedule another if work is left, for example because the sync has committed entries."""
         if self._stopped:
             return
         try:
@@ -334,8 +340,8 @@ class ReplicaLoop:
         try:
             self._storage.commit_if_due(self._journal.durable_index)
             if self._ticks % HOUSEKEEPING_TICKS == 0:
-                # Before the core's tick: it may create heartbeats on each of these ticks, and the log is not compacted
-                # while there are effects to carry out.
+                # Housekeeping runs before the core's tick. That tick may create heartbeats each time, and the log is
+                # not compacted while effects are pending.
                 self._housekeeping()
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
@@ -386,7 +392,10 @@ class ReplicaLoop:
         )
 
     def _check_catching_up(self, *, is_full: bool, is_stalled: bool) -> None:
-        """A full disk alone stops no read: the log's last file has room for a while."""
+        """Refuse reads while this member cannot save new entries, and so cannot catch up.
+
+        A full disk alone does not block reads, because the last log file has room for a while.
+        """
         service, storage = self._service, self._storage
         waits_for_snapshot = storage.lacks_room_for_snapshot or (storage.is_replacing and storage.full is not None)
         before = service.read_block

@@ -58,9 +58,9 @@ TICK_MS = 25
 class Member:
     """The parts of a member, connected to each other. They are public: server, status and metrics use them.
 
-    `removed` is resolved when it was removed from the cluster. `rejected`: it was about to found a cluster that exists
-    already, has no data of it, and could join it. `second_cluster`, with the reason: it must not serve beside another
-    cluster with its name.
+    Three futures tell the server to stop this member. `removed`: it was removed from the cluster. `rejected`: it has no
+    data and was about to found a cluster that already exists, so it can join instead. `second_cluster`: another cluster
+    with the same name runs; the result is the message.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Member:
         self.removed: asyncio.Future[None] = loop.create_future()
         self.rejected: asyncio.Future[None] = loop.create_future()
         self.second_cluster: asyncio.Future[str] = loop.create_future()
-        self._is_whole = False  # it was ready since the start
+        self._is_whole = False  # True once the member has been ready since this start.
         peer_port_tls, client_port_tls = peer_tls(config), client_tls(config)
         ports = {"client": client_port_tls, "peer": None if peer_port_tls is None else peer_port_tls.contexts}
         self.tls = {port: contexts for port, contexts in ports.items() if contexts is not None}
@@ -108,13 +108,13 @@ class Member:
         self.peer_registry.sync_links(self.peers)
         if self.founding is not None:
             self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
-            self._check_founding()  # it may have no other member to wait for
+            self._check_founding()  # There may be no other founder to wait for.
         elif self.membership.is_restored and self._is_only_voter():
             self.replica_loop.may_elect = False
             self._cluster_search = self._loop.create_task(self._search_second_cluster())
 
     def stop_cluster_search(self) -> None:
-        """Stop asking other addresses for a cluster, as a founder does while it waits, and a restored member."""
+        """Stop probing other addresses for a cluster, which a waiting founder and a restored member do."""
         if self._cluster_search is not None:
             self._cluster_search.cancel()
 
@@ -132,7 +132,7 @@ class Member:
         self.peer_registry.sync_links(self.peers)
 
     def has_lost_files(self) -> bool:
-        """Look now whether its files were deleted, moved or replaced. `directory_watch.loss` then says which."""
+        """Check now whether the member's files were deleted, moved or replaced. `directory_watch.loss` has details."""
         with contextlib.suppress(DiskFailure):
             self._check_files()
         return bool(self.directory_watch.loss)
@@ -293,7 +293,7 @@ class Member:
 
     @property
     def _has_data(self) -> bool:
-        """Whether this member belongs to a cluster. Its store may be empty all the same, because it was lost."""
+        """Whether this member belongs to a cluster. That can be true with an empty store, if the store was lost."""
         raft = self.raft
         return bool(
             self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before
@@ -318,7 +318,7 @@ class Member:
         self.peer_registry.founding = self.replica_loop.founding = founding
 
     def _check_founding(self) -> None:
-        """End the wait for the other founders if their answers allow it, and do not found a cluster that exists."""
+        """End the wait for the other founders once their answers allow it. If the cluster exists, join it instead."""
         if not self.storage.store.cluster_id:
             self.peer_registry.check_refusals(self.peers)
         if self.founding is None or self.rejected.done() or self.replica_loop.failed.done():
@@ -335,7 +335,8 @@ class Member:
     def _on_refused(self, refused: Refused) -> None:
         """The cluster refuses this member, because it knows another incarnation of it, or none.
 
-        If it has no data either, it has acknowledged nothing, and none of its votes was accepted.
+        A member without data can safely join as a new one: it has acknowledged nothing, and none of its votes was
+        accepted.
         """
         if self._has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
             self.replica_loop.fail(ClusterMismatch(refused.message))
@@ -344,7 +345,7 @@ class Member:
             self.rejected.set_result(None)
 
     def _store_version(self) -> object:
-        """For DirectoryWatch: a snapshot and a defragmentation each bring a new file and a new store."""
+        """The store's identity for DirectoryWatch. A snapshot or a defragmentation replaces both file and object."""
         if self.raft.lacks_store:
             return NO_STORE
         return None if self.storage.is_replacing or self.defragmentation.is_running else self.storage.store
@@ -355,17 +356,19 @@ class Member:
         self.journal.check_files_if_idle()
 
     def _care_for_data(self, is_ready: Callable[[], bool]) -> None:
-        """What a later repair needs to know, and what an earlier one has left."""
+        """Save what a later repair needs, and clean up after an earlier repair."""
         cluster_id, path = self.storage.store.cluster_id, self.directory.path
         if cluster_id and not self.membership.cluster_id:
-            # Without its store, this member still has to tell the members of its cluster from others.
+            # Save the cluster id outside the store, so that the member still recognizes its cluster if it loses the
+            # store.
             self.membership = replace(self.membership, cluster_id=cluster_id)
             with contextlib.suppress(OSError):  # the next start tries again
                 save_membership(path, self.membership)
         if not self._is_whole and is_ready():
             self._is_whole = True
             self.storage.snapshot_thread.submit(on_whole, path)
-        if self.storage.lacks_room_for_snapshot:  # so the leader has a store, and the damaged one is not the last copy
+        # The leader is sending a store, so the damaged one is not the last copy.
+        if self.storage.lacks_room_for_snapshot:
             self.storage.snapshot_thread.submit(self.storage.put_damaged_store_aside)
         is_full = isinstance(self.service.write_block, NoSpace) and self._is_whole
         if is_full or self.storage.lacks_room_for_snapshot:

@@ -43,8 +43,9 @@ class PeerRegistry:
         self._on_removed = on_removed
         self._directory = directory
         self._removed_count = 0
-        self._older: dict[NodeId, Hello] = {}  # of members of this cluster that have come with the data of an older one
-        self.founding: FoundingWait | None = None  # while this member waits to found a cluster
+        # Members of this cluster that have connected with the data of an older cluster.
+        self._older: dict[NodeId, Hello] = {}
+        self.founding: FoundingWait | None = None  # It is set while this member waits to found a cluster.
         if tls is not None:
             tls.known_members = self.known_members
 
@@ -63,25 +64,27 @@ class PeerRegistry:
     def check(self, hello: Hello) -> Refused | None:
         """The reason to refuse a peer with this Hello; None to accept it. Raises Overloaded.
 
-        If the peer has a cluster id and this member has one, they were compared already.
+        If both sides have a cluster id, the caller has already checked that the ids match.
         """
         store, node_id = self._storage.store, hello.node_id
         known = self.known_members()
-        cluster_id = store.cluster_id or self._membership.cluster_id  # the second one outlasts the loss of the store
+        # The id in member.json survives the loss of the store.
+        cluster_id = store.cluster_id or self._membership.cluster_id
         not_a_member = f"member {hello.name!r} ({node_id:x}) {WORDS[UNKNOWN]}"
         if self.founding is not None:
             self.founding.on_hello(hello)
         if store.is_removed(node_id):
             if hello.cluster_id:
                 return Refused(REMOVED, f"member {hello.name!r} {WORDS[REMOVED]}")
-            # REMOVED would stop it for good, and it may belong to the cluster from which this one was recovered.
+            # REMOVED would stop the peer permanently. Without a cluster id, it may instead belong to the cluster from
+            # which this one was recovered.
             message = f"{not_a_member}, and does not know its cluster id yet"
         elif node_id in known or (hello.cluster_id and cluster_id):
             name = known[node_id][0] if node_id in known else hello.name
-            # The log's record comes first: a member has it even if it never met this peer.
+            # Prefer the incarnation in the log, which a member has even if this peer has never connected to it.
             expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
             if expected is None:
-                # A member that waits has counted no vote of this peer, which may now be back with its real volume.
+                # A waiting founder has counted no vote of this peer, so the peer may return with its real volume.
                 may_change = self.founding is not None
                 expected = self._incarnations.first_seen(node_id, name, hello.incarnation, may_change=may_change)
             if hello.incarnation == expected:
@@ -96,7 +99,10 @@ class PeerRegistry:
         return Refused(UNKNOWN, message)
 
     def _repair_of_replaced(self, name: str) -> str:
-        """Only a leader shows that a majority has the data. Without one, any data directory may hold the last copy."""
+        """The advice for a member whose disk was replaced.
+
+        Only a leader proves that a majority has the data. Without one, any data directory may hold the last copy.
+        """
         if self._raft.leader != NO_NODE:
             return f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
         return f"{self._membership.name} knows no leader, so keep all data directories, and run `raftkv doctor`"
@@ -107,14 +113,16 @@ class PeerRegistry:
             is_restored = self._is_restored
             return f". The cluster of {self._membership.name} began with a backup or a recovery" if is_restored else ""
         if hello.node_id in self.known_members():
-            # It ends when it is refused, and the warning has to outlast it.
+            # The peer exits when it is refused. Remember it, so that the warning stays.
             self._older[hello.node_id] = hello
         return f". {_older_data([hello])}"
 
     def _has_older_data(self, foreign: Hello) -> bool:
-        """Whether this cluster began empty, at an address at which the other one has a member, and without that member.
+        """Whether the peer has the data of an older cluster.
 
-        A peer that has ever run in this cluster has had its directory exchanged since, and nothing says which is older.
+        That is so if this cluster was founded empty, without the peer, at an address where the peer's cluster has a
+        member. If the peer has ever run in this cluster, its directory was swapped since, and it is unknown which data
+        is older.
         """
         store = self._storage.store
         has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
@@ -122,7 +130,7 @@ class PeerRegistry:
 
     @property
     def _is_restored(self) -> bool:
-        """Whether this cluster began with a backup or a recovery, which raise the revision that far."""
+        """Whether this cluster began with a restore or a recovery. Both raise the revision to REVISION_STEP or more."""
         return self._storage.store.revision >= REVISION_STEP
 
     def sync_links(self, peers: PeerTransport) -> None:
@@ -143,23 +151,21 @@ class PeerRegistry:
         self.check_refusals(peers)
 
     def _addresses(self, removed: Collection[NodeId]) -> dict[NodeId, str]:
-        """One member per recorded address: two links to one process would displace each other.
+        """The recorded peer addresses, with one member per address: two links to one process would displace each other.
 
-        A mistake in initial_cluster, or the predecessor of a member whose disk was replaced, has the address of a
-        member.
+        Two members share an address after a mistake in initial_cluster, or when one has replaced the other.
         """
         known = self.known_members()
         _, own_address = known.get(self._membership.node_id, ("", ""))
         found = [(node_id, address) for node_id, (_, address) in known.items() if node_id not in removed]
         if self._membership.ids:
-            found.reverse()  # what this member learned when it joined is newer than the log that it still receives
+            # The list from the join is newer than the log that this member is still receiving, so it wins.
+            found.reverse()
         by_address = {address: node_id for node_id, address in found if address not in ("", own_address)}
         return {node_id: address for address, node_id in by_address.items()}
 
     def conflicts(self, peers: PeerTransport) -> list[str]:
-        """For the status: a second cluster with the same name, members that run twice, and what keeps them from an
-        election.
-        """
+        """Errors for the status: a second cluster, members that run twice, and missing connections without a leader."""
         found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
         store = self._storage.store
         recent = {hello.node_id: hello for hello in peers.conflicts.foreign_members()}
@@ -178,16 +184,16 @@ class PeerRegistry:
         return found
 
     def is_outnumbered(self, peers: PeerTransport) -> bool:
-        """Whether so many members of another cluster expect their member here that this one is probably the mistake."""
+        """Whether so many members of another cluster connect here that this cluster is probably the unintended one."""
         foreign = len(peers.conflicts.foreign_members())
         return foreign > max(1, len(self._raft.configuration.voters))
 
     def check_refusals(self, peers: PeerTransport) -> None:
         """Stop this member if a majority refuses it, for example because its disk was replaced.
 
-        A single peer is enough if it says that this member was removed, because it has applied the removal. It is also
-        enough if this member is about to found a cluster that exists: when a majority has lost its disks, the members
-        without data would otherwise found an empty one, and the last member with the data would be refused.
+        One peer is enough if it reports that this member was removed, because it has applied the removal. One peer is
+        also enough if this member is about to found a cluster that exists. Otherwise, after a majority has lost its
+        disks, the empty members would found an empty cluster and refuse the last member with the data.
         """
         refusals = _refusals(peers)
         founded = [refused for refused in refusals if refused.code == FOUNDED]

@@ -1,4 +1,4 @@
-"""Reports in the log that the quorum is lost, with the members that do not answer, and that it is back."""
+"""Logs when the quorum is lost, with the members that do not answer, and when it is back."""
 
 import logging
 from typing import Callable, Mapping
@@ -8,7 +8,7 @@ from raftkv.server.raft.node import Raft
 
 log = logging.getLogger("raftkv.quorum")
 
-LOST_SECONDS = 2.0  # an election, or the start of a whole cluster, is over by then
+LOST_SECONDS = 2.0  # An election, or the start of a whole cluster, takes less than this.
 
 
 class QuorumReporter:
@@ -22,7 +22,7 @@ class QuorumReporter:
         self._is_lost = False
 
     def report_changes(self) -> None:
-        """Call it periodically."""
+        """Log whether the quorum was lost or is back. Call it periodically."""
         raft, now = self._raft, self._now()
         if raft.leader != NO_NODE and raft.has_quorum_contact():
             self._present_at = now

@@ -1,6 +1,4 @@
-"""The debug log of consensus: what the core decides (RaftConfig.trace), with the names of members instead
-of their ids.
-"""
+"""The debug log of the consensus core's decisions (RaftConfig.trace), with member names instead of ids."""
 
 import logging
 from typing import Any, Callable, Final, Mapping
@@ -13,7 +11,7 @@ MEMBERS: Final = frozenset({"peer", "leader", "vote", "voters"})
 
 
 def log_decisions(member_names: Callable[[], Mapping[NodeId, str]]) -> Callable[..., None]:
-    """The `trace` for a core. `member_names`: of the known members, by id."""
+    """Build the `trace` callback for a core. `member_names` returns the names of the known members by id."""
 
     def name_of(node_id: NodeId) -> str:
         return "none" if node_id == NO_NODE else member_names().get(node_id) or f"{node_id:x}"

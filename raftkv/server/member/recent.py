@@ -1,7 +1,6 @@
-"""The last minutes of one member, in memory: rates and latencies for the console's charts, and when revisions were
-applied.
+"""Recent history of one member, in memory: rates and latencies for the console's charts, and the times of revisions.
 
-`tick` reads the counters of the metrics twice a second, so that requests cost nothing more.
+`tick` reads the metrics counters twice a second, so this adds no cost to requests.
 """
 
 from bisect import bisect_left
@@ -18,7 +17,7 @@ STEP_S: Final = 5
 STEPS_PER_MINUTE: Final = 60 // STEP_S
 STEPS_KEPT: Final = 15 * STEPS_PER_MINUTE
 TIMES_KEPT_MAX: Final = 4_096
-TIMES_PRECISION: Final = 0.005  # of the age
+TIMES_PRECISION: Final = 0.005  # An old time may be off by this fraction of its age.
 TIMES_SENT_MAX: Final = 512
 
 
@@ -32,7 +31,7 @@ class Sample(NamedTuple):
 
 
 class RecentSamples:
-    """The last steps. Step N is that of the Unix time N * STEP_S, so that those of several members fit together."""
+    """The samples of the last steps. Step N begins at Unix time N * STEP_S, so the steps of all members line up."""
 
     def __init__(self, counters: Counters, stats: StoreStats) -> None:
         self._stats = stats
@@ -44,14 +43,14 @@ class RecentSamples:
         self._samples: deque[tuple[int, Sample]] = deque(maxlen=STEPS_KEPT)
 
     def tick(self, now: float) -> None:
-        """`now`: Unix time. Call it several times per step."""
+        """Record a sample when a step has ended. `now` is Unix time. Call it several times per step."""
         step = int(now) // STEP_S
         if step == self._step:
             return
         counts = self._read_counts()
         seconds = now - self._started_at
         write_ms, fsync_ms = self._writes.take_p99_ms(), self._syncs.take_p99_ms()
-        if self._step and 0 < seconds < 2 * STEP_S:  # otherwise it has just started, or the clock was set
+        if self._step and 0 < seconds < 2 * STEP_S:  # Skip the sample after a start or a clock change.
             writes, reads = (
                 round((count - before) / seconds, 1) for count, before in zip(counts, self._counts, strict=True)
             )
@@ -63,7 +62,7 @@ class RecentSamples:
         return [[step, *sample] for step, sample in self._samples]
 
     def fsync_ms(self) -> float | None:
-        """The typical 99th percentile of the last minute, so that one slow moment does not count. None: no writes."""
+        """The median of the last minute's p99 fsync latencies, which ignores one slow moment. None without writes."""
         recent = [sample.fsync_ms for _, sample in islice(reversed(self._samples), STEPS_PER_MINUTE)]
         known = [fsync_ms for fsync_ms in recent if fsync_ms is not None]
         return median_low(known) if known else None
@@ -89,7 +88,7 @@ class _Latencies:
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float | None:
-    """The value below which this share of the counted values is, about: within a bucket they count as evenly spread."""
+    """Estimate a quantile of a histogram, with linear interpolation within a bucket."""
     rank = share * sum(counts)
     if not rank:
         return None
@@ -102,9 +101,9 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> fl
 
 
 class RevisionTimes:
-    """At which time this member applied which revision.
+    """Records when this member applied each revision.
 
-    Half a second is the precision of recent times, and TIMES_PRECISION that of older ones.
+    Recent times are precise to half a second. Older ones are thinned out to TIMES_PRECISION of their age.
     """
 
     def __init__(self) -> None:
@@ -112,7 +111,7 @@ class RevisionTimes:
         self._revisions: list[Revision] = []
 
     def tick(self, now: float, revision: Revision) -> None:
-        """`now`: Unix time."""
+        """Record the current revision. `now` is Unix time."""
         if self._revisions and revision <= self._revisions[-1]:
             return
         self._times.append(now)
@@ -125,17 +124,17 @@ class RevisionTimes:
             self._times, self._revisions = [row[0] for row in kept], [row[1] for row in kept]
 
     def rows(self) -> list[tuple[Revision, float]]:
-        """Some of the times, for another member."""
+        """An evenly thinned list of (revision, time), to send to another member."""
         step = 1 + len(self._times) // TIMES_SENT_MAX
         return list(zip(self._revisions[::step], self._times[::step], strict=True))
 
     def add_older(self, rows: Sequence[tuple[Revision, float]]) -> None:
-        """Times of another member, which may have started earlier."""
+        """Add the times of another member for revisions that precede this member's own records."""
         older = [row for row in rows if not self._revisions or row[0] < self._revisions[0]]
         self._revisions[:0] = [revision for revision, _ in older]
         self._times[:0] = [when for _, when in older]
 
     def time_of(self, revision: Revision) -> float | None:
-        """The Unix time at which the revision was applied; None if nobody knows."""
+        """The Unix time at which the revision was applied; None if it is not known."""
         position = bisect_left(self._revisions, revision)
         return self._times[position] if 0 < position < len(self._times) else None

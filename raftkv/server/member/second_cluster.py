@@ -1,11 +1,11 @@
 """Keeps a restored or recovered member from serving beside another cluster with the same name.
 
-A restore or a recovery makes a cluster of one member, which has no peers that could tell it of a mistake. If the
-operator does it on each machine, or starts old members again, clients would spread their writes over several clusters.
-So while such a member is the only voter, it asks at the client addresses that it knows who runs there.
+A restore or a recovery makes a cluster of one member, which has no peers that could reveal a mistake. If the operator
+does it on each machine, or restarts old members, clients would spread their writes over several clusters. So while such
+a member is the only voter, it probes the client addresses that it knows for another cluster.
 
-It asks once before its first election, when its own client port answers already. So of two members that start at the
-same time, at least one finds the other.
+It probes once before its first election, when its own client port already answers. So if two members start at the same
+time, at least one finds the other.
 """
 
 import asyncio
@@ -23,7 +23,8 @@ from raftkv.wire.protocol import SECOND_CLUSTER
 def known_addresses(config: DaemonConfig, directory: Path) -> list[str]:
     """The addresses at which the clients of this member expect other members of its cluster."""
     former = load_former_addresses(directory)
-    # A copy that runs at a new address, as when a backup is tested, takes no clients from the cluster that it is from.
+    # A copy at a new address, such as a test of a backup, takes no clients from the original cluster. It therefore does
+    # not probe the former addresses.
     known = [*config.join, *(former if config.advertise in former else ())]
     return [address for address in dict.fromkeys(known) if address not in (config.advertise, *config.listen)]
 
@@ -36,10 +37,10 @@ async def find_second_cluster(
     on_none_found: Callable[[], None],
     is_only_voter: Callable[[], bool],
 ) -> str:
-    """Ask until another cluster is found, and return why this member must not serve.
+    """Probe the addresses until another cluster is found, and return why this member must not serve.
 
-    Returns an empty text once another member votes, or if there is no address.
-    `on_none_found` is called after each round without a finding: this member may serve from the first call on.
+    Returns "" once there is another voter, or if there is no address. `on_none_found` is called after each round that
+    finds nothing. This member may serve from the first such call on.
     """
     is_serving = False
 
@@ -48,7 +49,8 @@ async def find_second_cluster(
             return False
         if answer[0] != OK:
             return not is_serving and is_second_cluster(answer)
-        # A member that serves stops only for a cluster that takes writes, too. A member that starts later stops itself.
+        # Once this member serves, it stops only for a cluster that has a leader. A member that starts later stops
+        # itself.
         hello = answer[1]
         return hello.get("cluster_id", 0) not in (0, cluster_id) and (not is_serving or bool(hello.get("leader")))
 

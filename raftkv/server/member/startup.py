@@ -26,7 +26,8 @@ from raftkv.server.wal.wal import Wal
 
 log = logging.getLogger("raftkv")
 
-# Of a member that has neither its store nor the entry of its configuration: it votes, but it cannot count votes.
+# The configuration of a member that has neither its store nor a configuration entry. It can vote, but cannot count
+# votes.
 UNKNOWN: Final = Configuration(frozenset())
 
 _NO_OTHER_LOG: Final = (
@@ -67,7 +68,7 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    # Judged by the store's index, as `damage.remains` does. The start of the new log can give another answer.
+    # Decide by the store's index, as `damage.remains` does. The start index of the new log could give another result.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
     if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
@@ -108,9 +109,9 @@ def _open_log(
     try:
         if recovered.damage is None and not recovered.configuration and configuration.voters:
             wal.keep_configuration(configuration)
-        # If entries may be lost, the damaged log stays until the core has something to save. That takes a member that
-        # has won a pre-vote without this one. Otherwise the new log is written now: the last frame that was read may
-        # not be durable.
+        # If entries may be lost, the damaged log stays until the core has something to save. That happens only after
+        # another member has won a pre-vote without this one. If nothing is lost, the new log is written now, because
+        # the last frame that was read may not be durable.
         if recovered.damage is not None and not may_lose_entries:
             wal.sync()
     except Exception:
@@ -120,7 +121,7 @@ def _open_log(
 
 
 def _is_only_voter(identity: Identity, before_log: Configuration, recovered: Recovered) -> bool:
-    """By the latest configuration. A learner is no help: it never leads, and only a leader sends data."""
+    """Whether the latest configuration has no other voter. Learners do not count: only a leader sends data."""
     changes = [entry for entry in recovered.entries if entry.kind == ENTRY_CONFIGURATION]
     latest = decode_configuration(changes[-1].data) if changes else before_log
     return latest.voters | latest.voters_outgoing == {identity.node_id}

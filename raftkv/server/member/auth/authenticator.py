@@ -1,9 +1,10 @@
 """Authentication for all protocols: turns passwords, tokens and client certificates into a Caller.
 
-Passwords are verified in a thread (password_verifier.py), with a limited number waiting. A refusal takes at least
-`login_refusal_ms`, and as long for an unknown user as for a wrong password, so that response times do not reveal user
-names. Before it verifies a password, the member catches up with all acknowledged writes. If it cannot do so soon, it
-uses the users it knows: such a login can only read data that is as old, and its writes are checked by the leader.
+Passwords are verified in a thread with a bounded queue (password_verifier.py). A refusal takes at least
+`login_refusal_ms`, and as long for an unknown user as for a wrong password, so timing does not reveal user names.
+
+Before it verifies a password, the member catches up with all acknowledged writes. If it cannot do so soon, it uses its
+local, possibly stale users. Such a login can only read data that is equally stale, and the leader checks its writes.
 """
 
 import asyncio
@@ -35,11 +36,11 @@ from raftkv.wire.passwords import hash_password
 
 log = logging.getLogger("raftkv.authn")
 
-# Verified in place of the password of an unknown user. It takes as long, and no password matches it.
+# This hash is checked when the user is unknown. The check takes equally long, and no password matches.
 DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
 STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
-# Well below a client's timeout, so that a member that lags can still tell `raftkv doctor` why.
+# This wait is well below a client's timeout, so that a lagging member can still answer `raftkv doctor`.
 LOGIN_CATCH_UP_MS_MAX: Final[Milliseconds] = 1_000
 REFRESH_SECONDS: Final = 1.0
 TOKEN_POLL_SECONDS: Final = 0.01
@@ -60,7 +61,7 @@ async def caller_from(look_up: Callable[[OnCaller], None]) -> Caller:
 
 
 class HasStore(Protocol):
-    """Has the member's current store, which may be replaced (server/storage/storage.py)."""
+    """Holds the member's current store, which may be replaced (server/storage/storage.py)."""
 
     store: Store
 
@@ -114,7 +115,10 @@ class Authenticator:
         self._password_verifier.close()
 
     def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
-        """A connection of `former` logs in as `user`, or ends (None). Returns the error if that exceeds a share."""
+        """Move a connection's count from the user `former` to `user`, which is None when the connection ends.
+
+        Returns an error, and changes nothing, if `user` would exceed its share of the connections.
+        """
         connections, limit = self._connections, self._limits.client_connections_max
         own = connections.of(user)
         has_share = not self._holder.store.auth.has_root_role(user)
@@ -235,7 +239,7 @@ class Authenticator:
             caller = self.caller(token)
         except InvalidAuthToken as error:
             deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
-            # A member that cannot catch up does not wait. Its client logs in again, and comes to another member.
+            # A member that cannot catch up does not wait. Its client then logs in again and reaches another member.
             is_coming = index_of(token or "") > self._holder.store.applied_index and self._service.read_block is None
             if is_coming and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
                 self._waiting_lookups += 1

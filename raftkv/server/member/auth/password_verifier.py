@@ -18,11 +18,12 @@ from raftkv.wire.passwords import verify_password
 
 REMEMBERED_MAX = 10_000
 BCRYPT_PREFIX = "$2"
-BCRYPT_BYTES_MAX = 72  # bcrypt ignores the rest of a password. etcd does so, too, but the library refuses it
+# bcrypt ignores the rest of a password. etcd truncates it, but the Python library raises an error.
+BCRYPT_BYTES_MAX = 72
 
 
 def _verify_bcrypt(password: str, password_hash: str) -> bool:
-    """For a user that was restored from etcd, and has not changed its password since."""
+    """Verify the password of a user that was restored from etcd and has not changed it since."""
     try:
         import bcrypt
     except ImportError:

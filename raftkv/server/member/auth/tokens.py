@@ -16,9 +16,9 @@ from raftkv.server.store.auth.users import Auth
 from raftkv.wire.identity import Caller
 from raftkv.wire.users import TOKEN_DIGEST_BYTES
 
-LETTERS: Final = 22  # etcd has 16; 22 letters of 52 are 125 bits
+LETTERS: Final = 22  # etcd uses 16. With an alphabet of 52, 22 letters give 125 bits.
 TOKEN_CHARACTERS_MAX: Final = 128
-UNKNOWN_INDEX: Final = 10**18  # is never applied, so a member that does not know the token yet waits for it
+UNKNOWN_INDEX: Final = 10**18  # This index is never reached, so a member that does not know the token yet waits for it.
 
 
 def draw_token() -> str:
@@ -33,7 +33,7 @@ def digest_of(token: str) -> bytes:
 
 
 def index_of(token: str) -> Index:
-    """The log index at which the token was already known; 0 if the text is not such a token."""
+    """The token's suffix: a log index by which the token was applied. Returns 0 if there is no valid suffix."""
     text = token.rpartition(".")[2]
     return int(text) if len(text) < 20 and text.isascii() and text.isdigit() else 0
 
