@@ -1,7 +1,7 @@
 """Checks the commands ALARM and DOWNGRADE, as far as that is possible without any state.
 
-An alarm raised by ALARM stays until it is cleared. A member also raises and clears an alarm itself because of its quota
-(SET_ALARM). As in etcd, any number is accepted as a member id.
+An alarm raised by ALARM stays until it is cleared. The quota alarm is separate: a member raises and clears it itself
+with SET_ALARM. As in etcd, any number is accepted as a member id.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, Final
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Callable, Final
 from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import ALARM, DOWNGRADE
 
-if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
+if TYPE_CHECKING:  # Importing limits loads dataclasses, which would slow the command line by 10 ms.
     from raftkv.common.limits import Limits
     from raftkv.wire.settings import Settings
 
@@ -41,7 +41,7 @@ def _check_downgrade(command: list[Any], bounds: "Limits | Settings") -> int:
     return 0
 
 
-# Rows of the table in validate.py.
+# validate.py merges these checks into its table.
 ALARM_CHECKS: Final[dict[int, Callable[[Any, "Limits | Settings"], int]]] = {
     ALARM: _check_alarm,
     DOWNGRADE: _check_downgrade,

@@ -1,4 +1,4 @@
-"""The end of a backup file, which the client writes behind the store's file (store/backup.py has the whole format)."""
+"""The trailer of a backup file, which the client appends to the store's file. store/backup.py has the whole format."""
 
 import struct
 from typing import Final

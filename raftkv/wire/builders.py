@@ -85,7 +85,7 @@ def range_(
     max_create: Revision = 0,
     counted: bool = True,
 ) -> Command:
-    """Read one key, or [key, range_end). `counted` False: the keys behind `limit` are not counted, which is faster."""
+    """Read one key, or [key, range_end). With `counted=False`, keys past `limit` are not counted, which is faster."""
     flags = 0 if counted else UNCOUNTED
     return [RANGE, flags, key, range_end, limit, revision, sort_order, sort_target, 0, 0, 0, max_create]
 
@@ -112,7 +112,7 @@ def compact(revision: Revision) -> Command:
 
 
 def lease_grant(ttl_ms: Milliseconds) -> Command:
-    """The cluster draws the id."""
+    """Grant a lease with a random id that the cluster chooses."""
     return [LEASE_GRANT, 0, 0, ttl_ms]
 
 
@@ -121,7 +121,7 @@ def keep_alive(lease_ids: list[int]) -> Command:
 
 
 def watch(key: bytes, range_end: bytes, *, start_revision: Revision = 0, flags: int = 0) -> Command:
-    """`start_revision` 0: from now on. The `flags` are in watching.py."""
+    """Create a watch. A `start_revision` of 0 means from now on. The `flags` are in watching.py."""
     return [WATCH_CREATE, key, range_end, start_revision, flags]
 
 
@@ -133,7 +133,7 @@ def wait_until_all_exist(keys: list[bytes]) -> Command:
 
 
 def hello(options: Mapping[str, Any]) -> Command:
-    """`options`: from `hello_options` (protocol.py)."""
+    """The first command of a connection. `options` come from `hello_options` (protocol.py)."""
     return [HELLO, options]
 
 
@@ -154,7 +154,7 @@ def new_member(
 
 
 def move_leader(target: str) -> Command:
-    """`target`: the name or the id of a member."""
+    """Transfer leadership to `target`, the name or the id of a member."""
     return [MOVE_LEADER, target]
 
 
@@ -168,7 +168,7 @@ def alarm(member_id: int, kind: int, *, is_on: bool) -> Command:
 
 
 def downgrade(version: str) -> Command:
-    """An empty `version` takes the announcement back."""
+    """Announce a downgrade. An empty `version` cancels the announcement."""
     return [DOWNGRADE, 0, version]
 
 
@@ -245,7 +245,10 @@ def role_revoke_permission(role: str, key: bytes, range_end: bytes) -> Command:
 def create_cluster(
     cluster_id: int, cluster_name: str, members: list[list[Any]], settings: Mapping[str, int]
 ) -> Command:
-    """`members`: node id, name and peer address of each. `settings`: from `Settings.to_items`."""
+    """The cluster's first command.
+
+    `members` has the node id, name and peer address of each member. `settings` come from `Settings.to_items`.
+    """
     return [CREATE_CLUSTER, 0, cluster_id, cluster_name, members, settings]
 
 

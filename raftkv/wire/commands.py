@@ -1,44 +1,43 @@
 """Commands and answers, as flat lists: what clients send, what the log replicates, what apply returns.
 
-A command is a list whose first item is its operation. The same list travels from the client's frame into the log entry
-and into apply, untouched: nothing is copied or rebuilt per request on the way. Numbers are on disk: never reuse one,
-and add new items only at the end of a command, under a new BATCH_VERSION. A new write has its version in
-wire/versions.py.
+A command is a list whose first item is its operation. The same list goes from the client's frame into the log entry and
+into apply; nothing is copied or rebuilt per request. Operation numbers are stored on disk, so never reuse one. Add new
+items only at the end of a command, under a new BATCH_VERSION. Each new write needs a row in wire/versions.py.
 
-Writes carry at position 1 their session sequence (0: no session). Reads carry at position 1 their flags.
+Position 1 holds the session sequence of a write (0: no session), or the flags of a read.
 
 | command | items |
 |---|---|
 | PUT | op, seq, key, value, lease, flags (PREV_KV, IGNORE_VALUE, IGNORE_LEASE) |
 | DELETE_RANGE | op, seq, key, range_end, flags (PREV_KV) |
 | TXN | op, seq, compares, success, failure; an operation in a branch is PUT, DELETE_RANGE, RANGE or TXN with seq 0 |
-| INCREMENT | op, seq, key, delta[, lease of a key that it makes]; the value is decimal text, a missing key counts as 0, any other keeps its lease |
-| APPEND | op, seq, key, value[, lease of a key that it makes]; a missing key counts as empty, any other keeps its lease |
-| LEASE_GRANT | op, seq, lease id (0: drawn), ttl_ms (raised to the minimum) |
+| INCREMENT | op, seq, key, delta[, lease if the key is created]; the value is decimal text, a missing key counts as 0, an existing key keeps its lease |
+| APPEND | op, seq, key, value[, lease if the key is created]; a missing key counts as empty, an existing key keeps its lease |
+| LEASE_GRANT | op, seq, lease id (0: random), ttl_ms (raised to the minimum) |
 | LEASE_REVOKE | op, seq, lease id |
-| GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, done iff each key was created at that revision |
-| TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again with that one and without a lease |
-| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, done although there is an alarm NOSPACE, a role's quota is reached or leases are scarce. The leader refuses it when that reserve is used up |
+| GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, applied only if each key was created at that revision |
+| TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again under the new prefix, without a lease |
+| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, applied from a reserve despite a NOSPACE alarm, an exhausted role quota or a shortage of leases. The leader refuses it when the reserve is used up |
 | COMPACT | op, seq, revision: older versions are deleted and cannot be read any more |
 | PUBLISH_MEMBER | op, 0, node_id, name, incarnation, client_address, peer_address, version[, priority to lead] (proposed by members only) |
 | EXPIRE_SESSIONS | op, 0 (proposed by the leader only): delete the sessions that have expired at the entry's time |
-| EXPIRE_LEASES | op, 0, term, [lease id, ...] (proposed by the leader of that term; changes nothing in an entry of another) |
+| EXPIRE_LEASES | op, 0, term, [lease id, ...] (proposed by the leader of that term; ignored in an entry of another term) |
 | CHECKPOINT_LEASES | op, 0, term, [[lease id, remaining_ms], ...] (as EXPIRE_LEASES): the remaining time that a new leader grants them |
 | CREATE_CLUSTER | op, 0, cluster_id, cluster_name, [[node_id, name, peer_address], ...], settings (see wire/settings.py) (the first leader's first entry) |
-| SET_ALARM | op, 0, node_id, on: that member's store is over its quota, or no more (proposed by members only) |
-| RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: known to all before a configuration names it (proposed by the leader) |
-| FORGET_MEMBER | op, 0, node_id: a recorded member that no configuration names (proposed by the leader) |
+| SET_ALARM | op, 0, node_id, on: whether that member's store is over its quota (proposed by members only) |
+| RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: records a member before a configuration names it (proposed by the leader) |
+| FORGET_MEMBER | op, 0, node_id: deletes the record of a member that no configuration names (proposed by the leader) |
 | LIMITS_SET | op, seq, {name: value}: change limits of the cluster (wire/limit_changes.py) |
 | LIMITS | op, flags (SERIALIZABLE) |
 | ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
-| DOWNGRADE | op, seq, version that is announced, or "" to take it back; it has no other effect |
+| DOWNGRADE | op, seq, version that is announced, or "" to cancel the announcement; it has no other effect |
 | POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_QUEUE_HEAD, POOL_WHY | see wire/pools.py |
 | GET | op, flags (SERIALIZABLE), key |
 | LEASE_TTL | op, flags (WITH_KEYS), lease id (asked of the leader) |
 | LEASES | op, flags (SERIALIZABLE) |
 | READ_TXN | op, flags (SERIALIZABLE), compares, success, failure: a TXN that contains only RANGE, in nested branches too |
 | AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ROLE_SET_QUOTA, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
-| RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count behind what is answered, ENTRIES_ONLY), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
+| RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count keys past the returned ones, ENTRIES_ONLY), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
 
 A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version,
 lease, value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's: [key, range_end), b"\\0" means
@@ -64,7 +63,7 @@ to the end.
 | LIMITS_SET | revision |
 | LIMITS | revision, {name: value} |
 | ALARM | revision, [[member id, kind], ...]: the alarm that was raised or cleared |
-| DOWNGRADE | revision, whether it changed anything: one announcement at a time |
+| DOWNGRADE | revision, whether it changed anything (only one downgrade can be announced at a time) |
 | EXPIRE_SESSIONS | revision, count of sessions dropped |
 | EXPIRE_LEASES, CHECKPOINT_LEASES | revision, count of leases changed |
 | those of users and roles | see wire/users.py |
@@ -164,8 +163,8 @@ KEYS_ONLY: Final = 2
 COUNT_ONLY: Final = 4
 WITH_KEYS: Final = 8
 UNCOUNTED: Final = 16
-# Of a RANGE by creation over `entry_range` (queue_entries.py): the member may leave out keys that are not entries.
-# Members answer it differently, so a write cannot contain it. Members before 0.3.2 refuse it.
+# With this flag, a RANGE over `entry_range` (queue_entries.py) that is sorted by creation may omit keys that are not
+# queue entries. Members answer it differently, so a write cannot contain it. Members before 0.3.2 refuse it.
 ENTRIES_ONLY: Final = 32
 
 # Compare results and targets, sort orders and targets: etcd's numbers.
@@ -193,10 +192,10 @@ FAILED: Final = 1
 BATCH_VERSION: Final = 1
 
 WriteGroupItems: TypeAlias = list[Any]
-"""[session id (16 bytes) or None, register, ack_below, user or None, auth_revision, [command, ...]]: writes of one
-connection.
+"""The writes of one connection.
 
-`register`: create the session if it is not known. Sequences below `ack_below` were answered and will never be retried.
+The items are [session id (16 bytes) or None, register, ack_below, user or None, auth_revision, [command, ...]].
+`register` creates the session if it is not known. Sequences below `ack_below` were answered and will never be retried.
 """
 
 _pack = msgpack.Packer(autoreset=True, use_bin_type=True).pack
@@ -238,7 +237,7 @@ def prefix_range_end(prefix: bytes) -> bytes:
 
 
 def only_reads(command: Sequence[Any]) -> bool:
-    """Whether a TXN, nested ones included, can change nothing. It need not be valid."""
+    """Whether a TXN and its nested ones contain only reads. The command need not be valid."""
     return all(
         type(operation) is list
         and bool(operation)
@@ -250,9 +249,9 @@ def only_reads(command: Sequence[Any]) -> bool:
 
 
 def as_read(command: Command) -> Command:
-    """A TXN as the READ_TXN that it is, which needs no entry of the log; any other as it is.
+    """Turn a read-only TXN into a READ_TXN, which needs no log entry. Other commands are returned unchanged.
 
-    Serializable when all its ranges are.
+    The READ_TXN is serializable if all its ranges are.
     """
     if command[0] != TXN or not only_reads(command):
         return command
@@ -271,7 +270,7 @@ def _ranges(command: Command) -> Iterator[Command]:
 
 
 def command_bytes(command: Command) -> int:
-    """The size of a valid write for the limits of batches and queues, with the cost of applying it expressed in bytes.
+    """The size that a valid write counts towards batch and queue limits. It includes the cost of apply, in bytes.
 
     An entry is applied in one step. Without that cost, a megabyte would hold 16,000 empty puts, which block the event
     loop for 33 ms.
@@ -285,7 +284,8 @@ def command_bytes(command: Command) -> int:
         for inner in branches:
             total += command_bytes(inner)
         return total
-    if operation in (DELETE_RANGE, RANGE):  # as all others below, but transactions have many of these
+    # This equals the default below. It is tested early because transactions have many of these.
+    if operation in (DELETE_RANGE, RANGE):
         return len(command[2]) + _COMMAND_OVERHEAD_BYTES
     if operation in _SMALL or operation in AUTH_WRITES:
         return _COMMAND_OVERHEAD_BYTES
@@ -309,5 +309,6 @@ def plain_puts_bytes(commands: Sequence[Command]) -> int:
 
 _COMMAND_OVERHEAD_BYTES: Final = 512
 _COMPARE_BYTES: Final = 256
-_POOL_BYTES: Final = 64 * 1024  # each runs the scheduler, which can take milliseconds, so an entry has few of them
+# Each pool command runs the scheduler, which can take milliseconds. This size keeps them few per entry.
+_POOL_BYTES: Final = 64 * 1024
 _SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE, LIMITS_SET})

@@ -11,7 +11,7 @@ class Caller(NamedTuple):
 
 
 class _RemoteCaller(Caller):
-    """A caller with the address of its client. The address is not an item, so it stays on the member that knows it."""
+    """A caller with its client's address. The address is not a tuple item, so it never leaves this member."""
 
     address: str
 
@@ -30,10 +30,12 @@ def address_of(caller: Caller) -> str:
 
 ANONYMOUS: Final = Caller(None, 0)
 
-# The auth revision of a caller with a certificate. It is above all real ones, so a password change does not end it.
+# The auth revision of a caller with a certificate. It exceeds all real revisions, so a password change does not
+# invalidate it.
 NEVER_OUTDATED: Final = 1 << 62
 
-# The user of client commands that a member proposes, such as COMPACT. No client has it: user names are not empty.
+# The user name for client commands that a member itself proposes, such as COMPACT. No client can have it, because user
+# names are never empty.
 MEMBER_USER: Final = ""
 
 MEMBER: Final = Caller(MEMBER_USER, 0)

@@ -1,7 +1,7 @@
-"""Which keys a transaction writes, and that it writes none twice: etcd's rule, which depends on the order of its
-operations as etcd's does.
+"""Checks that a transaction writes no key twice. As in etcd, the result depends on the order of the operations.
 
-Nested transactions count with both of their branches, which exclude each other.
+Both branches of a nested transaction count against the other operations. They may share keys with each other, because
+only one of them runs.
 """
 
 from bisect import bisect_right
@@ -12,17 +12,17 @@ from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN
 
 
 class Intervals:
-    """The union of half-open key intervals, disjoint and sorted: a thousand deletes cost a bisection per put."""
+    """A union of half-open key intervals, kept disjoint and sorted, so that a lookup is one binary search."""
 
     __slots__ = ("ends", "keys", "starts")
 
     def __init__(self) -> None:
-        self.keys: set[bytes] = set()  # intervals of one key, which most are
+        self.keys: set[bytes] = set()  # Most intervals are a single key; those are kept in a set.
         self.starts: list[bytes] = []
         self.ends: list[bytes] = []
 
     def add(self, start: bytes, end: bytes) -> None:
-        """An interval that ends before it starts, also one up to b"\\0", counts as empty (etcd does so too)."""
+        """Add [start, end). As in etcd, it counts as empty if it ends before it starts, even if `end` is b"\\0"."""
         if start >= end:
             return
         low = bisect_right(self.starts, start)
@@ -50,7 +50,7 @@ class Intervals:
 
 
 def check_intervals(operations: Sequence[Any]) -> tuple[set[bytes], Intervals]:
-    """The keys put and deleted by one branch, nested ones included. Raises DuplicateKey; order-dependent as etcd's."""
+    """The keys that one branch puts and deletes, including its nested transactions. Raises DuplicateKey."""
     deletes = Intervals()
     own_puts: list[bytes] = []
     nested: list[Any] = []
@@ -67,7 +67,7 @@ def check_intervals(operations: Sequence[Any]) -> tuple[set[bytes], Intervals]:
     puts: set[bytes] = set()
     for operation in nested:
         puts_then, deletes_then = check_intervals(operation[3])
-        # Then and else exclude each other, so they may share keys; neither may with what came before.
+        # Only one of the two branches runs, so they may share keys. Neither may put a key that was written before.
         if not _only_ranges(operation[4]):
             puts_else, deletes_else = check_intervals(operation[4])
             puts_then |= puts_else

@@ -1,7 +1,7 @@
 """Which changes of the cluster's limits (settings.py) are accepted: the rules of LIMITS_SET.
 
-Apply decides by these rules, so their numbers are a part of the store's format (versions.py). A limit may be lowered
-below what is in use: what exists stays, and only more of it is refused.
+Apply uses these rules, so their numbers are part of the store's format (versions.py). A limit may be lowered below the
+current usage: existing data stays, and only further growth is refused.
 """
 
 from dataclasses import fields, replace
@@ -25,7 +25,7 @@ class Rule(NamedTuple):
 
 
 RULES: Final[Mapping[str, Rule]] = {
-    # The recipes write stored keys and values again. Below the default sizes, one stored job could block its queue.
+    # The recipes rewrite stored keys and values. With limits below the defaults, one stored job could block its queue.
     "key_bytes_max": Rule("largest key", 16 * KIB, 64 * KIB),
     "value_bytes_max": Rule("largest value", MIB, REQUEST_BYTES_CEILING),
     "request_bytes_max": Rule("keys and values of one request", 1536 * KIB, REQUEST_BYTES_CEILING),
@@ -62,7 +62,7 @@ def check_name(name: Any) -> None:
 
 
 def check_limits_set(command: Any, bounds: Limits | Settings) -> int:
-    """The row of LIMITS_SET in the table of validate.py."""
+    """Check the shape of a LIMITS_SET for validate.py. Raises InvalidRequest."""
     if len(command) != 3 or type(command[2]) is not dict or not command[2]:
         raise InvalidRequest("LIMITS_SET needs at least one limit with its value")
     for name, value in command[2].items():

@@ -1,7 +1,7 @@
-"""The transaction that takes a lock from its holder, in a form by which members recognize it for the audit trail.
+"""Recognizes the transaction that forcibly takes a lock from its holder, so that members can audit it.
 
-A holder's own release deletes the same key. A break differs by one more comparison, that the key has a lease. To older
-members and to etcd it is an ordinary transaction.
+A normal release deletes the same key. A forced break has one more comparison: that the key has a lease. Older members
+and etcd treat it as an ordinary transaction.
 """
 
 from raftkv.wire.commands import COMPARE_CREATE, COMPARE_LEASE, DELETE_RANGE, EQUAL, NOT_EQUAL, Command
@@ -15,5 +15,5 @@ def broken_hold(txn: Command) -> tuple[bytes, int] | None:
     key, token = compares[0][2:4]
     if compares != [[EQUAL, COMPARE_CREATE, key, token, b""], [NOT_EQUAL, COMPARE_LEASE, key, 0, b""]]:
         return None
-    # The client's engine for etcd puts a key of its own before the deletion.
+    # Check the last operation only: the client's etcd engine puts a key of its own before the deletion.
     return (key, token) if txn[3][-1][:4] == [DELETE_RANGE, 0, key, b""] else None

@@ -2,8 +2,8 @@
 
     scrypt$14$8$1$<salt, base64>$<key, base64>      (log2 of N, r, p)
 
-Only such a text is ever in the log or on the disk. Making and checking one takes tens of milliseconds and 16 MiB on
-purpose, so do it in a thread. The cost is limited, because a member pays it for every login.
+Only such a text is ever in the log or on disk. Computing or checking a hash deliberately takes tens of milliseconds and
+16 MiB, so do it in a thread. The cost is capped, because a member pays it for every login.
 """
 
 from binascii import Error as Base64Error
@@ -33,7 +33,7 @@ class _Parts(NamedTuple):
 
 
 def hash_password(password: str, salt: bytes | None = None) -> str:
-    """The text to keep; `salt` is drawn when none is given. Raises InvalidRequest if no login would accept it."""
+    """The hash to store, with a random salt by default. Raises InvalidRequest if the password is too long."""
     if len(password.encode(errors="surrogatepass")) > PASSWORD_BYTES_MAX:
         raise InvalidRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
     salt = urandom(SALT_BYTES) if salt is None else salt
@@ -42,7 +42,7 @@ def hash_password(password: str, salt: bytes | None = None) -> str:
 
 
 def verify_password(password: str, text: str) -> bool:
-    """Whether this is the password; False for a text that is none of ours."""
+    """Whether the password matches the hash `text`. False if `text` is not a hash of this format."""
     parts = _parse(text)
     if parts is None or len(password.encode(errors="surrogatepass")) > PASSWORD_BYTES_MAX:
         return False
@@ -53,7 +53,7 @@ def verify_password(password: str, text: str) -> bool:
 
 
 def is_password_hash(text: object) -> bool:
-    """Whether this is a text as made here, at a cost that a member may be asked to pay."""
+    """Whether `text` is a hash of this format, with a cost within the accepted range."""
     return type(text) is str and _parse(text) is not None
 
 
@@ -62,7 +62,7 @@ def _encode(data: bytes) -> str:
 
 
 def _derive(password: str, log2_n: int, r: int, p: int, salt: bytes, key_bytes: int) -> bytes:
-    import hashlib  # the command line waits for every import
+    import hashlib  # A top-level import would slow the start of the command line.
 
     return hashlib.scrypt(
         password.encode(errors="surrogatepass"),

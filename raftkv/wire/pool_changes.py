@@ -1,6 +1,6 @@
 """How the changes of POOL_CONFIGURE are merged into the settings of a pool.
 
-Members do this in apply. Clients do it themselves while a member does not know the command.
+Members do this in apply. Clients do it themselves as long as any member is too old to know the command.
 """
 
 from typing import Any, Final, Mapping
@@ -20,10 +20,10 @@ _ENTRIES: Final = {
 def changed_settings(
     pool: str, current: Mapping[str, Any], changes: Mapping[str, Any], *, replace: bool
 ) -> dict[str, Any]:
-    """The new value of each setting that valid `changes` name. Raises InvalidRequest.
+    """The new value of each setting in the validated `changes`. Raises InvalidRequest.
 
     Maps are merged entry by entry, and None removes an entry. An empty map removes all entries. With `replace`, a map
-    takes the place of the old one; machines that are not named stay even then.
+    replaces the old one, except that unnamed machines stay.
     """
     if "capacity" in changes and current.get("machines"):
         raise InvalidRequest(f"the capacity of pool {pool!r} is that of its machines: change those")

@@ -1,19 +1,19 @@
-"""The commands of merge scheduling pools: their numbers, and what can be refused about them without any state.
+"""The commands of scheduling pools: their operation numbers and their stateless validation.
 
 | command | items |
 |---|---|
-| POOL_SET | op, seq, pool, flags (CREATE: it must not exist, else it must), settings: a map of what is to be set |
+| POOL_SET | op, seq, pool, flags (with CREATE the pool must not exist, otherwise it must), settings: a map of the settings to change |
 | POOL_DELETE | op, seq, pool, which must have no grants and no waiting requests |
-| POOL_SET_MACHINES | op, seq, pool, flags (CREATE), settings as of POOL_SET without the capacity, machines {name: {resource: amount}, or None to remove it} |
+| POOL_SET_MACHINES | op, seq, pool, flags (CREATE), settings as in POOL_SET without the capacity, machines {name: {resource: amount}, or None to remove it} |
 | POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
-| POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Twice the same is the same request |
+| POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Repeating the same request is idempotent |
 | POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
 | POOL_ASK_EXTENDED | as POOL_ASK. It can avoid more than FIRST_MACHINES_MAX machines, and has two options for the pools' administrators. `for_user`: the tenant is chosen and checked as if that user asked. `restart`: the request must be granted, and its run limit counts from now |
-| POOL_RELEASE | op, seq, request id, token of the grant (0: take back what still waits) |
+| POOL_RELEASE | op, seq, request id, token of the grant (0: withdraw a waiting request) |
 | POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
 | POOLS | op, flags (SERIALIZABLE) |
 | POOL_QUEUE | op, flags (SERIALIZABLE), pool ("": all) |
-| POOL_QUEUE_HEAD | op, flags (SERIALIZABLE), pool, the most waiting requests to list |
+| POOL_QUEUE_HEAD | op, flags (SERIALIZABLE), pool, maximum number of waiting requests to list |
 | POOL_WHY | op, flags (SERIALIZABLE), request id |
 
 | answer | items after the status 0 |
@@ -24,11 +24,12 @@
 | POOL_QUEUE, POOL_QUEUE_HEAD | revision, [a map per request, the granted ones first, then in the order of the queue] |
 | POOL_WHY | revision, the map of the request, with why it waits and, from 0.3.2 on, `latest_start` |
 
-`latest_start` has `wait_ms`, the most that `waited_ms` can reach, and the request's `max_wait_ms`. Or it has `unknown`
-with the cause, and for NO_RUN_LIMIT the id of a `grant` or a `waiting` request if that is in one of the request's pools.
+If the latest start is known, `latest_start` has `wait_ms` (the upper bound of `waited_ms`) and the request's
+`max_wait_ms`. Otherwise it has `unknown` with the cause. For NO_RUN_LIMIT, it also has the id of the `grant` or
+`waiting` request that lacks a run limit, if that is in one of the request's pools.
 
-Amounts, weights and times are whole numbers: what every member computes has to be the same. Weights are in points, per
-hour where time counts.
+Amounts, weights and times are integers, so that every member computes the same result. Weights are in points, or in
+points per hour if they depend on time.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
@@ -81,7 +82,7 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
-FIRST_MACHINES_MAX: Final = 500  # in POOL_SET_MACHINES and POOL_ASK, and in a pool of the first format
+FIRST_MACHINES_MAX: Final = 500  # The limit in POOL_SET_MACHINES and POOL_ASK, and in a pool of FIRST_FORMAT.
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
 DURATION_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
@@ -90,19 +91,16 @@ _SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
 _NAME: Final = re.compile(r"[A-Za-z0-9_.:@+-]{1,64}\Z")
 _ID: Final = re.compile(r"[A-Za-z0-9_.:@+/-]{1,128}\Z")
 
-Bounds = Any  # Limits or Settings: nothing of it is used
+Bounds = Any  # Limits or Settings. The pool checks do not use it.
 
 
 def pool_key(name: str) -> bytes:
-    """The key whose write permission allows administering the pool, and whose read permission seeing it.
-
-    It never exists.
-    """
+    """The key whose permissions control the pool: write to administer it, read to see it. It is never stored."""
     return KEY_PREFIX + b"p/" + name.encode()
 
 
 def use_key(name: str) -> bytes:
-    """The key whose write permission allows using the pool. It never exists."""
+    """The key whose write permission allows using the pool. It is never stored."""
     return KEY_PREFIX + b"u/" + name.encode()
 
 
@@ -117,7 +115,7 @@ def grant_key(request_id: str) -> bytes:
 
 
 def permission_key(key: bytes) -> bytes:
-    """The key whose write permission a lease with this key needs to stay alive.
+    """The key on which a user needs write permission to keep alive a lease that has `key` attached.
 
     A user who may hold a grant may also wait for it, without a permission for the key of the waiting request.
     """
@@ -322,7 +320,7 @@ def check_configure(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def _without_removals(setting: Any, value: Any) -> Any:
-    """The change of a setting with a valid value in the place of each None, so that its names and size are checked."""
+    """Replace each removal (None) in a change with a valid dummy value, so that names and size can be checked."""
     if type(value) is not dict:
         return value
     if setting in ("quotas", "machines"):

@@ -1,7 +1,7 @@
 """The native client protocol: a preface, then msgpack arrays in both directions. Shared by the client and the daemon.
 
-The client opens with PREFACE and a HELLO request; nothing else is answered before. Then it pipelines requests; answers
-come in any order.
+The client opens with PREFACE and a HELLO request; nothing is answered before the HELLO. Then it pipelines requests;
+answers come in any order.
 
     request   [id, timeout_ms, command]     id > 0 and not in use on this connection; timeout_ms 0 means none
     notice    [0, 0, [ACK, ack_below]]      once per burst of writes, before them; never answered
@@ -35,10 +35,12 @@ Control commands (everything else is in wire/commands.py):
 | KEEP_ALIVE | op, [lease id, ...] | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |
 
 An event is [kind (0 put, 1 delete), key-value, previous key-value or None]; after a deletion, the key-value has only
-key and mod_revision. `more`: more events of the last revision follow. No events: everything up to `revision` was sent.
+key and mod_revision. `more` means that more events of the last revision follow. An answer without events means that
+everything up to `revision` was sent.
 
 A member is the mapping {id, name, address}; `leader` is one of those or None. A HELLO that pins another cluster name is
-refused with `cluster_mismatch` and the connection is closed. So is a connection that sends anything but such arrays.
+refused with `cluster_mismatch` and the connection is closed. A connection that sends anything but such arrays is
+closed too.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import TYPE_CHECKING, Any, Final, Mapping
@@ -47,7 +49,7 @@ import msgpack
 
 from raftkv.errors import InvalidRequest, ProtocolError
 
-if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
+if TYPE_CHECKING:  # Importing limits loads dataclasses, which would slow the command line by 10 ms.
     from raftkv.common.limits import Limits
 
 PREFACE: Final = b"RKV1"
@@ -75,8 +77,8 @@ BACKUP_CLOSE: Final = 120
 DEFRAGMENT: Final = 121
 BACKUP_WAIT: Final = 122
 AUTHENTICATE: Final = 125
-# A question to another member, which is forwarded like a write: op, what is asked (server/api/reports.py). Clients
-# cannot send it. Members that do not know it refuse it like any unknown write.
+# REPORT asks another member about itself, and is forwarded like a write. Its items are op and the question
+# (server/api/reports.py). Clients cannot send it. Older members refuse it like any unknown write.
 REPORT: Final = 126
 
 SESSION_ID_BYTES: Final = 16
@@ -87,13 +89,13 @@ def new_packer() -> msgpack.Packer:
     return msgpack.Packer(autoreset=True, use_bin_type=True)
 
 
-_READ_BYTES_MAX: Final = 1 << 20  # more than one read of a socket brings
+_READ_BYTES_MAX: Final = 1 << 20  # One socket read returns less than this.
 
 
 def new_unpacker(limits: "Limits") -> msgpack.Unpacker:
     """A streaming unpacker for what arrives on a connection."""
     buffer_bytes = max(limits.connection_in_flight_bytes_max, 2 * limits.frame_bytes_max, _READ_BYTES_MAX)
-    # `read_size`: its first buffer, which grows; by default each would allocate a megabyte.
+    # `read_size` is the initial buffer, which grows. By default, each connection would allocate a megabyte.
     return msgpack.Unpacker(max_buffer_size=buffer_bytes, read_size=8 * 1024, **_unpack_options(limits))
 
 
@@ -147,6 +149,6 @@ def check_keep_alive(command: list[Any], leases_max: int) -> None:
 WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
 SECOND_CLUSTER: Final = "this member was restored or recovered, and has found another cluster with its name"
 DIRECTORY_LOST: Final = "this member has lost its data directory"
-# What follows DIRECTORY_LOST if there is no saved backup.
+# One of these texts follows DIRECTORY_LOST if there is no saved backup.
 DIRECTORY_MOVED: Final = "Its files still exist"
 NOT_SAVED_YET: Final = "Do not stop this process"

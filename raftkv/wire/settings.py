@@ -1,8 +1,8 @@
 """The limits that apply depends on, as values that are replicated with the cluster.
 
-Apply must decide alike on every member, whatever a member's own configuration file says. So the first leader puts these
-limits into CREATE_CLUSTER, the state machine keeps them, and LIMITS_SET changes them (limit_changes.py). A member's own
-limits only bound what is local to it. Here and not in store/, because the proposer (replica/) needs them too and the
+Apply must decide identically on every member, regardless of the member's configuration file. So the first leader puts
+these limits into CREATE_CLUSTER, the state machine keeps them, and LIMITS_SET changes them (limit_changes.py). A
+member's own limits bound only its local resources. This module is not in store/, because replica/ needs it too and the
 two packages do not import each other.
 """
 
@@ -37,11 +37,11 @@ class Settings:
     roles_max: int = DEFAULT_LIMITS.roles_max
     role_permissions_max: int = DEFAULT_LIMITS.role_permissions_max
 
-    # What LIMITS_SET has to remember. Each is 0, and not stored, until it is needed.
-    former_key_bytes_max: int = 0  # keys of this length may be stored
-    former_request_bytes_max: int = 0  # requests of this size may be in a log, or come from a connected client
-    peer_message_bytes: int = 0  # members must exchange messages of this size, whatever their own limits are
-    value_is_set: int = 0  # 1: value_bytes_max holds for all protocols alike
+    # LIMITS_SET maintains the following fields. Each is 0, and not stored, until it is needed.
+    former_key_bytes_max: int = 0  # Keys of this length may still exist from before the limit was lowered.
+    former_request_bytes_max: int = 0  # Requests of this size may still be in a log, or come from a connected client.
+    peer_message_bytes: int = 0  # Members must accept peer messages of this size, even above their own limits.
+    value_is_set: int = 0  # 1 once value_bytes_max was set explicitly; it then applies to all protocols.
 
     @property
     def readable_key_bytes_max(self) -> int:
@@ -60,12 +60,12 @@ NAMES: Final = tuple(field.name for field in fields(Settings) if hasattr(DEFAULT
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Merged(Limits):
-    """A member's own limits, with those of the cluster in the place of its configuration."""
+    """A member's limits, with the cluster's limits overriding its own configuration."""
 
     settings: Settings
 
     def __post_init__(self) -> None:
-        """Nothing is checked: messages between members grow with the cluster's limits (`peer_message_bytes`)."""
+        """Skip the checks of Limits: the peer message size grows with the cluster's limits (`peer_message_bytes`)."""
 
     @property
     def readable_key_bytes_max(self) -> int:
@@ -77,7 +77,7 @@ class _Merged(Limits):
 
 
 class LimitsInForce:
-    """What a member checks requests against, as long as the cluster has these `settings`."""
+    """The limits that a member checks requests against. They are valid until the cluster's `settings` change."""
 
     __slots__ = ("any_protocol", "native", "peer_message_bytes", "settings")
 
@@ -85,12 +85,14 @@ class LimitsInForce:
         self.settings = settings
         values = asdict(own) | {name: getattr(settings, name) for name in NAMES}
         self.any_protocol: Limits = _Merged(**values, settings=settings)
-        # A cluster is founded with the larger bound for the values of etcd's clients (Limits.with_etcd_values).
+        # A cluster is founded with the larger value limit of etcd's clients (Limits.with_etcd_values). Native clients
+        # keep the smaller one until the limit is set explicitly.
         if not settings.value_is_set and own.value_bytes_max < settings.value_bytes_max <= own.etcd_value_bytes_max:
             values["value_bytes_max"] = own.value_bytes_max
         self.native: Limits = _Merged(**values, settings=settings)
         self.peer_message_bytes: int = settings.peer_message_bytes
-        if self.native.frame_bytes_max > own.request_bytes_max:  # also if the founders had another configuration
+        # This also covers founders with a different configuration.
+        if self.native.frame_bytes_max > own.request_bytes_max:
             self.peer_message_bytes = max(self.peer_message_bytes, 2 * self.native.frame_bytes_max)
 
     def to_items(self) -> dict[str, int]:
@@ -104,9 +106,9 @@ def settings_of(limits: Limits) -> Settings:
 
 
 def settings_from(items: Any) -> Settings | None:
-    """Undo to_items; None for anything that is no such mapping.
+    """The inverse of `Settings.to_items`; None if `items` is not such a mapping.
 
-    A missing name has its default, an unknown one is ignored.
+    A missing name gets its default, and an unknown name is ignored.
     """
     if type(items) is not dict:
         return None

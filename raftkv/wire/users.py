@@ -1,4 +1,4 @@
-"""The commands of users, roles and logins: their numbers, and what can be refused about them without any state.
+"""The commands of users, roles and logins: their operation numbers and their stateless validation.
 
 | command | items |
 |---|---|
@@ -10,8 +10,8 @@
 | ROLE_ADD, ROLE_DELETE | op, seq, role |
 | ROLE_GRANT_PERMISSION | op, seq, role, kind (READ, WRITE, READWRITE; None: not given), key, range_end |
 | ROLE_REVOKE_PERMISSION | op, seq, role, key, range_end |
-| ROLE_SET_QUOTA | op, seq, role, {one of QUOTAS: limit, or None to remove it}; the others stay |
-| ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): good on every member from here on |
+| ROLE_SET_QUOTA | op, seq, role, {one of QUOTAS: limit, or None to remove it}; other quotas are unchanged |
+| ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): the token is valid on every member from this entry on |
 | AUTH_STATUS | op, flags (SERIALIZABLE) |
 | USER_GET, ROLE_GET | op, flags (SERIALIZABLE), name |
 | AUTH_LIST | op, flags (SERIALIZABLE), LIST_USERS or LIST_ROLES |
@@ -21,10 +21,10 @@
 | all writes | revision |
 | AUTH_STATUS | revision, enabled, auth revision |
 | USER_GET | revision, [role, ...] |
-| ROLE_GET | revision, [[kind, key, range_end], ...][, {one of QUOTAS: [limit, use or None while it is counted]} if it has any] |
+| ROLE_GET | revision, [[kind, key, range_end], ...][, {one of QUOTAS: [limit, usage, or None while it is still being counted]} if it has any] |
 | AUTH_LIST | revision, [name, ...] |
 
-Ranges are those of wire/commands.py. A password in clear is in none of them.
+Ranges are as in wire/commands.py. No command contains a cleartext password.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import Any, Callable, Final, Sequence
@@ -66,7 +66,7 @@ QUOTAS: Final = (QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS)
 _SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
 _INT64_MAX: Final = 2**63 - 1
 
-Bounds = Any  # Limits or Settings: what is used of it is readable_key_bytes_max
+Bounds = Any  # Limits or Settings. Only readable_key_bytes_max is used.
 
 
 def _check_bare(command: Sequence[Any], bounds: Bounds) -> int:
@@ -120,7 +120,7 @@ def _check_set_quota(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def check_issue_token(command: Sequence[Any]) -> None:
-    """Raises InvalidRequest. Not among the others: no client may send it."""
+    """Check an ISSUE_TOKEN. It is not in AUTH_CHECKS, because no client may send it. Raises InvalidRequest."""
     _, _, user, auth_revision, digest = _fields(command, 5)
     if type(user) is not str or type(auth_revision) is not int or not 0 < auth_revision <= _INT64_MAX:
         raise InvalidRequest("ISSUE_TOKEN needs a user and the auth revision of its login")
@@ -175,7 +175,10 @@ def _read(command: Sequence[Any]) -> int:
 
 
 def _name_bytes(name: Any) -> int:
-    """Which empty ones are refused, and with which words, is decided in apply, behind the permission."""
+    """Check a user or role name and return its size.
+
+    An empty name passes. Apply decides whether and how to refuse it, after the permission check.
+    """
     if type(name) is not str:
         raise InvalidRequest("the name of a user or a role must be text")
     try:

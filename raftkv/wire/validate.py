@@ -1,8 +1,8 @@
 """Checks commands without looking at any state: shape, sizes, flags, operation count, duplicate keys.
 
-Pure, so that three places share it: a client refuses before it sends, a member before it proposes, and apply, which
-must survive whatever is in the log, decides by the very same rules. The order of checks and the duplicate-key rule are
-etcd's (checkTxnRequest and checkIntervals in its server/etcdserver/api/v3rpc/key.go).
+The checks are pure, so three places share them: a client before it sends, a member before it proposes, and apply, which
+must survive anything in the log. The order of checks and the duplicate-key rule are etcd's (checkTxnRequest and
+checkIntervals in its server/etcdserver/api/v3rpc/key.go).
 """
 
 from typing import Any, Callable, Final, Sequence
@@ -89,7 +89,7 @@ def check_request(message: Any) -> tuple[int, int, list[Any]]:
 
 
 def validate(command: Any, bounds: Limits | Settings) -> None:
-    """Refuse a client's command that can never be done. Reads no state and changes nothing.
+    """Refuse a client's command that is invalid in every state. Reads no state and changes nothing.
 
     Raises InvalidRequest or one of its kinds (key_empty, key_too_large, value_too_large, request_too_large,
     too_many_operations, duplicate_key, value_provided, lease_provided, lease_ttl_too_large), or KeyNotFound for an
@@ -115,8 +115,8 @@ def validate(command: Any, bounds: Limits | Settings) -> None:
 def count_plain_puts(commands: Sequence[Any], start: int, key_bytes_max: int, value_bytes_max: int) -> int:
     """How many commands from `start` on are certainly valid PUTs without lease and flags.
 
-    It takes a third of the time of `validate`. `value_bytes_max`: small enough that a value of that size and the
-    largest key fit into a request.
+    This fast path takes a third of the time of `validate`. `value_bytes_max` must be small enough that such a value and
+    the largest key fit into a request.
     """
     for number in range(start, len(commands)):
         command = commands[number]
@@ -199,7 +199,7 @@ def _check_append(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _fields_and_lease(command: Sequence[Any], name: str) -> Sequence[Any]:
-    """Those before the lease, which may be left out."""
+    """The four fields before the optional lease. The lease is checked if it is present."""
     if len(command) == 5 and not _is_int64(command[4]):
         raise InvalidRequest(f"the lease of {name} is not a 64-bit integer")
     return _fields(command[:4] if len(command) == 5 else command, 4, name)
@@ -246,7 +246,7 @@ def _check_limits(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    """What is inside is a write that could stand alone; it has no sequence, the guarded one has."""
+    """Check a GUARDED. The inner command is an ordinary write, but only the outer one has a session sequence."""
     _, _, guards, inner = _fields(command, 4, "GUARDED")
     if not guards:
         raise InvalidRequest("GUARDED needs a list of guards")
@@ -294,7 +294,8 @@ def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
     if new_prefix == b"":
         return total
     total += _key_bytes(new_prefix, bounds.key_bytes_max)
-    if prefix.startswith(new_prefix) or new_prefix.startswith(prefix):  # a key could change twice in one revision
+    # Otherwise a key could change twice in one revision.
+    if prefix.startswith(new_prefix) or new_prefix.startswith(prefix):
         raise InvalidRequest("neither prefix of TAKE may begin with the other")
     return total
 
@@ -364,10 +365,10 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
 
 
 class _TxnCheck:
-    """One walk over a transaction and those nested in it. It notes the keys that any branch writes.
+    """One pass over a transaction and its nested ones. It records the keys that any branch writes.
 
-    Every member walks every transaction. So the `_usual_*` methods accept the common operations without further calls.
-    They return 0 for all others, valid or not, and the complete checks decide.
+    Every member checks every transaction, so the `_usual_*` methods are fast paths for the common operations. They
+    return 0 for all others, valid or not, and the full checks then decide.
     """
 
     __slots__ = ("bounds", "deletes", "deletes_ranges", "key_bytes_max", "puts", "range_flags", "value_bytes_max")
@@ -389,18 +390,23 @@ class _TxnCheck:
         return self.deletes_ranges or len(keys) < len(self.puts) or not keys.isdisjoint(self.deletes)
 
     def txn_bytes(self, command: Sequence[Any], operations_max: int, depth: int) -> int:
-        """A nested transaction may use only what its parent left: that ends the recursion."""
+        """Check a TXN and return the size of its keys and values.
+
+        A nested transaction may use only the operations that its parent has left, which bounds the recursion.
+        """
         _fields(command, 5, "TXN")
         compares, success, failure = command[2], command[3], command[4]
         if type(compares) is not list or type(success) is not list or type(failure) is not list:
             raise InvalidRequest("compares and branches of TXN must be lists")
-        widest = max(len(compares), max(len(success), len(failure)))  # only `max` of two is compiled
+        # The compiled build optimizes only `max` with two arguments.
+        widest = max(len(compares), max(len(success), len(failure)))
         if widest > operations_max:
             raise TooManyOperations(
                 f"the transaction has more operations than the limit of {self.bounds.txn_operations_max} "
                 f"(txn_operations_max): split it; {how_to_raise('txn_operations_max')}"
             )
-        # A raised txn_operations_max must not admit what msgpack cannot put into the log. Apply takes what is there.
+        # With a raised txn_operations_max, the nesting could get too deep for msgpack to encode into the log. Apply
+        # passes Settings and skips this check: it must accept what is already in the log.
         if depth > TXN_DEPTH_MAX and isinstance(self.bounds, Limits):
             raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
         total = 0
@@ -412,7 +418,7 @@ class _TxnCheck:
         return total
 
     def _usual_compare_bytes(self, compare: Any) -> int:
-        """A compare of a revision, a version or a lease."""
+        """Fast path for a compare of a revision, a version or a lease."""
         if type(compare) is not list or len(compare) != 5:
             return 0
         result, target, key, operand, range_end = compare
@@ -433,10 +439,10 @@ class _TxnCheck:
         return 0
 
     def _usual_operation_bytes(self, operation: Any) -> int:
-        """A PUT, or a DELETE_RANGE or RANGE of one key, without options."""
+        """Fast path for a PUT, or a single-key DELETE_RANGE or RANGE, without options."""
         if type(operation) is not list or len(operation) < 5:
             return 0
-        # A read has its flags at the place of the sequence, and a filter at that of the flags.
+        # In a RANGE, `sequence` holds the flags and `flags` holds the last filter. Both must be 0 here too.
         kind, sequence, key, data, flags = operation[0], operation[1], operation[2], operation[3], operation[-1]
         if not (
             type(kind) is int
@@ -519,7 +525,7 @@ def _fields(command: Sequence[Any], count: int, name: str) -> Sequence[Any]:
 
 
 def _is_int64(value: Any) -> bool:
-    # Compiled code compares with numbers of this size through objects.
+    # `bit_length` is faster in the compiled build, where a comparison with such large bounds uses Python objects.
     return type(value) is int and (value.bit_length() < 64 or value == _INT64_MIN)
 
 
@@ -537,7 +543,10 @@ def _key_bytes(key: Any, bytes_max: int) -> int:
 
 
 def _range_bytes(key: Any, range_end: Any, bounds: Limits | Settings) -> int:
-    """One byte more than a key may have: the position after the longest key, where a pager continues."""
+    """Check a range and return its size.
+
+    Its bounds may be one byte longer than a key, because pagination continues just after the last key.
+    """
     if type(range_end) is not bytes:
         raise InvalidRequest("range_end is not bytes")
     bytes_max = bounds.readable_key_bytes_max + 1

@@ -1,13 +1,12 @@
-"""Which version of raftkv brought which write: what a cluster of mixed versions may have in its log.
+"""The raftkv version that introduced each write, which decides what a mixed-version cluster may put into its log.
 
-An entry that a member cannot carry out would leave its store behind those of the others. So the leader takes a write
-only when every member knows it (replica/service.py), and a member that meets one that it does not know stops
-(store/apply.py). A new command gets a row here with the version that it appears in; what an existing command may hold
-never grows: that is a new command, or a new BATCH_VERSION.
+A member that cannot apply an entry would fall behind. So the leader accepts a write only when every member knows it
+(replica/service.py), and a member stops at an unknown write (store/apply.py). Each new command needs a row here. An
+existing command never gets new content: that needs a new command, or a new BATCH_VERSION.
 
-An existing command must also keep its effect, because members of two versions apply the same log. So a changed rule of
-apply, or a new kind of stored record, belongs to a new *format* of the store. The format is replicated, and rises with
-the first write that needs it. Older versions refuse a store of a newer format.
+An existing command must also keep its effect, because two versions apply the same log. A changed rule of apply, or a
+new kind of stored record, needs a new store *format*. The format is replicated, and is raised by the first write that
+needs it. Older versions refuse a store of a newer format.
 """
 
 import re

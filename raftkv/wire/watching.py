@@ -1,6 +1,6 @@
-"""Watches and waits as they travel: flags, conditions, and what can be refused about a request without any state.
+"""The flags and conditions of watches and waits, and the stateless validation of their requests.
 
-Its numbers are controls of the native protocol (protocol.py); the tables are there.
+Both are control commands of the native protocol. protocol.py has their operation numbers and layouts.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.errors import InvalidRequest, KeyEmpty, KeyTooLarge
 from raftkv.errors.base import how_to_raise
 
-if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
+if TYPE_CHECKING:  # Importing limits loads dataclasses, which would slow the command line by 10 ms.
     from raftkv.common.limits import Limits
 
 # Flags of WATCH_CREATE.
@@ -22,16 +22,13 @@ _FLAGS: Final = 15
 UNTIL_EXISTS: Final = 0
 UNTIL_DELETED: Final = 1
 UNTIL_CHANGED: Final = 2
-UNTIL_DIFFERS: Final = 3  # gone, or written after the revision
+UNTIL_DIFFERS: Final = 3  # The key was deleted, or written after the revision.
 
 _INT64_MAX: Final = 2**63 - 1
 
 
 def check_watch(command: list[Any], limits: "Limits") -> None:
-    """Raises InvalidRequest or KeyTooLarge for a WATCH_CREATE that can never be done.
-
-    An empty key means the first one.
-    """
+    """Raises InvalidRequest or KeyTooLarge for an invalid WATCH_CREATE. An empty key means the first key."""
     if len(command) != 5:
         raise InvalidRequest("WATCH_CREATE must have 5 items")
     _, key, range_end, start_revision, flags = command
@@ -49,7 +46,7 @@ def check_watch(command: list[Any], limits: "Limits") -> None:
 
 
 def check_wait(command: list[Any], limits: "Limits") -> None:
-    """Raises InvalidRequest, KeyEmpty or KeyTooLarge for a WAIT that can never be done."""
+    """Raises InvalidRequest, KeyEmpty or KeyTooLarge for an invalid WAIT."""
     if len(command) != 5:
         raise InvalidRequest("WAIT must have 5 items")
     _, condition, all_of_them, keys, revision = command
@@ -59,7 +56,7 @@ def check_wait(command: list[Any], limits: "Limits") -> None:
         raise InvalidRequest("the revision of WAIT must be an integer of 0 or more")
     if type(keys) is not list or not 0 < len(keys) <= limits.wait_keys_max:
         raise InvalidRequest(f"WAIT needs 1 to {limits.wait_keys_max} keys (wait_keys_max)")
-    if {*map(type, keys)} != {bytes}:  # without a loop in Python: a large job asks for thousands of keys
+    if {*map(type, keys)} != {bytes}:  # This avoids a Python loop: a large job waits for thousands of keys.
         raise InvalidRequest("the key is not bytes")
     longest = max(map(len, keys))
     if b"" in keys:

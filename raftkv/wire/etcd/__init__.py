@@ -1,6 +1,5 @@
-"""etcd's messages: .proto files, written from the field tables of etcd's public API, and the modules generated from
-them.
+"""etcd's protobuf messages: .proto files written from the field tables of its public API, and the generated modules.
 
-`make etcd-stubs` generates the modules; a test in tests/tidy compares them. Needs protobuf (in `raftkv[server]` and
-`raftkv[etcd]`), so other packages import this one only when they need it. Both the server and the etcd client use it.
+`make etcd-stubs` generates the modules; a test in tests/tidy compares them. This package needs protobuf (in
+`raftkv[server]` and `raftkv[etcd]`), so others import it only on demand. Both the server and the etcd client use it.
 """

@@ -1,4 +1,4 @@
-"""The descriptor pool of these messages, apart from protobuf's default one.
+"""The descriptor pool of these messages, separate from protobuf's default pool.
 
 The clients of etcd on PyPI register the same names (`etcdserverpb.PutRequest`) in the default pool, and a second
 registration there fails at import. With a pool of its own, raftkv and such a client can live in one process.
@@ -14,9 +14,9 @@ POOL = descriptor_pool.DescriptorPool()
 
 
 def add(serialized: bytes) -> FileDescriptor:
-    """Registers one file; those it imports must be there."""
+    """Register one serialized file descriptor. The files that it imports must be registered already."""
     POOL.AddSerializedFile(serialized)
-    name = serialized[2 : 2 + serialized[1]].decode()  # a file descriptor begins with its name, shorter than 128 bytes
+    name = serialized[2 : 2 + serialized[1]].decode()  # A descriptor begins with its name, which has under 128 bytes.
     return POOL.FindFileByName(name)
 
 
@@ -26,5 +26,5 @@ def message(full_name: str) -> Any:
 
 
 def enum(full_name: str) -> Any:
-    """The wrapper of an enum outside any message."""
+    """The wrapper of a top-level enum."""
     return EnumTypeWrapper(POOL.FindEnumTypeByName(full_name))

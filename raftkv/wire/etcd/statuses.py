@@ -1,8 +1,8 @@
-"""A gRPC status for every error of raftkv: the number and the text, which clients of etcd compare letter by letter.
+"""Maps every raftkv error to a gRPC status code and text. etcd's clients compare the text exactly.
 
-Two rules of etcd's clients decide. They may repeat a call that ended with `Unavailable`, so no permanent refusal has
-that status. They never repeat a call with one of the `request timed out` texts, so a write with an unknown outcome gets
-one of them. A test compares this table with all error codes.
+The mapping follows two rules of etcd's clients. They may retry a call that ended with `Unavailable`, so no permanent
+refusal has that status. They never retry a call with one of the `request timed out` texts, so a write with an unknown
+outcome gets one of those. A test compares this table with all error codes.
 """
 
 from typing import Final, NamedTuple
@@ -33,16 +33,17 @@ class Status(NamedTuple):
 
 
 CALL_CANCELED: Final = Status(CANCELED, "context canceled")
-# The client's own deadline, in the words of Go's gRPC.
+# The client's own deadline has passed. The text is that of grpc-go.
 DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "context deadline exceeded")
 
 _NO_LEADER: Final = Status(UNAVAILABLE, "etcdserver: no leader")
 _OUTCOME_UNKNOWN: Final = Status(UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure")
 _TOO_LARGE: Final = Status(INVALID_ARGUMENT, "etcdserver: request is too large")
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-# Clients log in again and repeat the call. A token ends when its user changes, which another member may notice first.
+# On this status, clients log in again and retry. A token becomes invalid when its user changes, which another member
+# may notice first.
 _INVALID_TOKEN: Final = Status(UNAUTHENTICATED, "etcdserver: invalid auth token")
-# Only for the login itself, which has no token that could be invalid.
+# Only the login call gets this status, because it has no token that could be invalid.
 CHANGED_DURING_LOGIN: Final = Status(INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
 
 # Errors that etcd has as well.
@@ -109,7 +110,7 @@ _STATUSES: Final[dict[str, Status]] = {
     "corrupt_alarm": Status(DATA_LOSS, "etcdserver: corrupt cluster"),
 }
 
-# Errors that only raftkv has: the gRPC status. The text is that of the error.
+# The gRPC codes of errors that only raftkv has. The text is the error's own message.
 _NUMBERS: Final[dict[str, int]] = {
     "invalid_request": INVALID_ARGUMENT,
     "not_a_number": INVALID_ARGUMENT,

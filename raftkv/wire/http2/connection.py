@@ -1,4 +1,4 @@
-"""The server side of one HTTP/2 connection: bytes in, calls of a listener, bytes out. Time is an argument.
+"""The server side of one HTTP/2 connection, sans-IO. The caller passes in the received bytes and the time.
 
 The peer is limited in everything that costs work: streams, sizes of frames and header blocks, and the rate of frames
 that request nothing (resets, pings, settings, empty frames; CVE-2023-44487 and similar attacks). Over a limit, the
@@ -51,17 +51,15 @@ class Listener(Protocol):
     """Receives the requests of a connection. Its methods are called within `receive`."""
 
     def on_request(self, stream: Stream, head: Any) -> None:
-        """A new request. `stream.end_stream_received`: it has no body."""
+        """A request has begun. If `stream.end_stream_received` is set, it has no body."""
         ...
 
     def on_data(self, stream: Stream, data: bytes) -> None:
-        """A part of the body. `stream.end_stream_received`: this was the last one, which may be empty."""
+        """A part of the body has arrived. With `stream.end_stream_received` it is the last one, and may be empty."""
         ...
 
     def on_reset(self, stream: Stream) -> None:
-        """The stream ended before its response: the client reset it, violated the protocol,
-        or the connection is lost.
-        """
+        """The stream ended before its response, by a client's reset, a protocol violation or a lost connection."""
         ...
 
     def on_writable(self, stream: Stream) -> None:
@@ -102,10 +100,10 @@ class Connection(Generic[Head]):
     ) -> None:
         self._listener = listener
         self._decoder = HeaderDecoder(interpret, HEADER_BLOCK_BYTES_MAX)
-        self.streams_max = streams_max  # may be lowered at any time; open streams stay
+        self.streams_max = streams_max  # It may be lowered at any time; open streams stay open.
         self.streams: dict[int, Stream] = {}
         self.last_stream_id = 0
-        self.is_closing = False  # GOAWAY was sent: no new streams
+        self.is_closing = False  # True once a GOAWAY was sent; new streams are then refused.
         self.has_failed = False
         self.is_suspended = False
         self.settings_received = False  # the first frame of a client is its settings (3.4)
@@ -157,17 +155,17 @@ class Connection(Generic[Head]):
             self.fail(error.code, str(error))
 
     def suspend(self) -> None:
-        """Keep all further frames until `resume`, because the listener has done enough for now."""
+        """Buffer all further frames until `resume`. The listener calls this to limit its work per turn."""
         self.is_suspended = True
 
     def resume(self, now_ms: Milliseconds) -> None:
-        """Process what was kept, as in `receive`."""
+        """Process the buffered frames, as `receive` does."""
         self.is_suspended = False
         self.receive(b"", now_ms)
 
     @property
     def waiting_bytes(self) -> int:
-        """Received bytes of incomplete frames and header blocks, and of those that are kept after `suspend`."""
+        """The buffered bytes: incomplete frames and header blocks, and everything held back by `suspend`."""
         return len(self._incomplete) + (0 if self._block is None else len(self._block[2]))
 
     def fail(self, code: int, reason: str) -> None:
@@ -183,8 +181,8 @@ class Connection(Generic[Head]):
         for stream in streams.values():
             stream.is_done = True
             self._listener.on_reset(stream)
-        self.sender.discard_all()  # also of streams whose response is complete and not sent yet
-        # Each of these closes a cycle of references, and a member rarely collects cycles.
+        self.sender.discard_all()  # This includes streams whose response is complete but not sent yet.
+        # Break the reference cycles, because a member rarely runs the cycle collector.
         self._listener = _NoListener()
         self.sender.on_writable = self._listener.on_writable
         self._decoder = HeaderDecoder(_interpret_nothing, HEADER_BLOCK_BYTES_MAX)
@@ -328,7 +326,7 @@ class Connection(Generic[Head]):
         if self._block is None or self._block[0] != stream_id:
             raise Http2Error(frames.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         if len(payload) < 1024:
-            self._flood_guard.spend_idle(1)  # a header block in many small frames
+            self._flood_guard.spend_idle(1)  # Charge for a header block that comes in many small frames.
         block = self._block[2] + payload
         if len(block) > HEADER_BLOCK_BYTES_MAX:
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "the header block is too large")
@@ -361,7 +359,7 @@ class Connection(Generic[Head]):
     def _on_trailers(self, stream_id: int, flags: int) -> None:
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._flood_guard.spend_frame()  # the stream ended before they arrived
+            self._flood_guard.spend_frame()  # The stream ended before its trailers arrived.
             return
         if stream.end_stream_received or not flags & END_STREAM:
             self._break_stream(stream, frames.PROTOCOL_ERROR)
@@ -379,7 +377,7 @@ class Connection(Generic[Head]):
 
     def _break_stream(self, stream: Stream, code: int) -> None:
         self._flood_guard.spend_reset()
-        if stream.is_done:  # the response is queued for lack of window
+        if stream.is_done:  # The response is complete, but still waits for the flow-control window.
             self.sender.discard(stream)
             self.sender.send_control(frames.rst_stream(stream.id, code))
             return
@@ -410,13 +408,14 @@ class Connection(Generic[Head]):
             return
         # A changed initial window visits all queued streams, so its cost grows with them.
         self._flood_guard.spend_idle(1 + self.sender.queued_streams // 32)
-        self.sender.send_control(frames.frame(SETTINGS, ACK, 0))  # before the data that a larger window releases
+        # The ACK must precede the data that a larger window releases.
+        self.sender.send_control(frames.frame(SETTINGS, ACK, 0))
         window_bytes = None
         for number, value in frames.read_settings(payload):
             if number == frames.INITIAL_WINDOW_SIZE:
                 if value > WINDOW_BYTES_MAX:
                     raise Http2Error(frames.FLOW_CONTROL_ERROR, "the initial window is too large")
-                window_bytes = value  # applied once below, because each change visits all queued streams
+                window_bytes = value  # It is applied once below, because each change visits all queued streams.
             elif number == frames.MAX_FRAME_SIZE:
                 if not FRAME_BYTES_MAX <= value < 2**24:
                     raise Http2Error(frames.PROTOCOL_ERROR, "invalid MAX_FRAME_SIZE")

@@ -1,9 +1,8 @@
-"""Limits frames that request nothing: pings, settings, window updates, resets, empty frames (CVE-2023-44487 and similar
-attacks).
+"""Rate-limits frames that request nothing: pings, settings, window updates, resets and empty frames.
 
-Each of them costs work, so a peer has an allowance per time. Frames that accompany real requests must stay free,
-however many there are: Go's gRPC pings with each round trip that brings data, and other clients update a window for
-each message. So requests and responses *earn* frames.
+Each of them costs work (CVE-2023-44487 and similar attacks), so a peer has a budget per second. Frames that accompany
+real requests must stay free, however many there are: grpc-go pings on each round trip that brings data, and other
+clients send a window update for each message. So requests and responses earn credit for such frames.
 """
 
 from typing import Final
@@ -21,7 +20,7 @@ from raftkv.wire.http2.limits import (
 )
 
 EARNED_BY_REQUEST: Final = 4
-EARNED_BY_RESPONSE: Final = 4  # and one more per KiB
+EARNED_BY_RESPONSE: Final = 4  # A response also earns one frame per KiB.
 _EARNED_MAX: Final = 65_536
 
 
@@ -52,7 +51,7 @@ class TokenBucket:
 class PingRule:
     """Limits pings while nothing else is sent.
 
-    Pings beside responses are free, because clients measure the round trip with them.
+    Pings that accompany responses are free, because clients measure the round trip with them.
     """
 
     def __init__(self, interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
@@ -73,7 +72,7 @@ class PingRule:
 
 
 class FloodGuard:
-    """The allowance of one connection. The methods raise Http2Error when it is used up."""
+    """The frame budget of one connection. The methods raise Http2Error when it is used up."""
 
     __slots__ = ("_idle_frames", "_pings", "_resets", "earned", "now_ms")
 
@@ -85,23 +84,23 @@ class FloodGuard:
         self._idle_frames = TokenBucket(IDLE_FRAMES_BURST, IDLE_FRAMES_PER_SECOND)
 
     def spend_frame(self) -> None:
-        """For a frame that may belong to a request or a response."""
+        """Charge a frame that may belong to a request or a response. Earned credit is used first."""
         if self.earned > 0:
             self.earned = min(self.earned, _EARNED_MAX) - 1
         else:
             self.spend_idle(1)
 
     def spend_idle(self, count: int) -> None:
-        """For frames that belong to no request; or for one that costs as much as `count` of them."""
+        """Charge `count` frames that belong to no request. An expensive frame can count as several."""
         if not self._idle_frames.take(self.now_ms, count):
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many frames without a request")
 
     def spend_reset(self) -> None:
-        """For a stream that the peer ended before its response."""
+        """Charge a stream that was reset or refused before its response."""
         if not self._resets.take(self.now_ms):
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many streams are reset")
 
     def on_ping(self, sent_count: int) -> None:
-        """`sent_count` grows with everything sent except control frames."""
+        """Charge a ping. `sent_count` grows with everything sent except control frames."""
         self.spend_frame()
         self._pings.check(self.now_ms, sent_count)

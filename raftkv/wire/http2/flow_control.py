@@ -25,15 +25,15 @@ _LAST: Final = END_HEADERS | END_STREAM
 
 
 class Sender:
-    """The frames of one connection that are ready to be written, and the queues of streams without window."""
+    """Holds a connection's frames that are ready to be written, and the data of streams that wait for a window."""
 
     def __init__(self, on_writable: Callable[[Stream], None]) -> None:
         self.on_writable = on_writable
         self._ready: list[bytes] = []
-        self._window_left = WINDOW_BYTES_DEFAULT  # of the connection's window
+        self._window_left = WINDOW_BYTES_DEFAULT  # The remaining bytes of the connection's window.
         self._queued: dict[int, Stream] = {}
-        # The queued streams that have a window of their own and wait only for that of the connection. Kept apart, so
-        # that a window update of one byte does not visit all streams.
+        # The queued streams whose own window is open, and that wait only for the connection's window. They are kept
+        # separately, so that a window update of one byte does not visit all streams.
         self._waiting: OrderedDict[int, Stream] = OrderedDict()
         self._frames_after: dict[int, bytes] = {}
         self.queued_bytes = 0
@@ -86,10 +86,10 @@ class Sender:
         self._ready.append(frame(HEADERS, flags, stream.id, block))
 
     def close_header_table(self) -> None:
-        """The peer has reduced its header table: the next header block must say that ours is small enough (RFC 9113,
-        4.3.1).
+        """Start the next header block with a table size update, because the peer has reduced its header table.
 
-        It says 0, because our blocks do not use the table. Then no later reduction needs an answer.
+        RFC 9113, 4.3.1 requires this. The size is set to 0, because responses do not use the table. A later reduction
+        then needs no further update.
         """
         if self._may_use_table:
             self._may_use_table = False
@@ -135,9 +135,9 @@ class Sender:
             self._frames_after.pop(stream.id, None)
 
     def discard_all(self) -> None:
-        """The connection is over.
+        """Drop all queued data when the connection ends.
 
-        Its objects refer to each other, so the memory would wait for the garbage collector.
+        The connection's objects form reference cycles, so the memory would otherwise wait for the garbage collector.
         """
         for stream in list(self._queued.values()):
             self.discard(stream)
@@ -179,7 +179,8 @@ class Sender:
     def _drain_waiting(self) -> None:
         waiting = self._waiting
         while waiting and self._window_left > 0:
-            self._drain(next(iter(waiting.values())))  # sends something, or removes the stream
+            # Each call sends something or removes the stream, so the loop ends.
+            self._drain(next(iter(waiting.values())))
 
     def _drain(self, stream: Stream) -> None:
         """Send as much queued data of the stream as the windows allow."""
@@ -209,7 +210,7 @@ class Sender:
             self.on_writable(stream)
 
     def _wait_for_window(self, stream: Stream) -> None:
-        """Let the stream wait: for the window of the connection, behind the others, or for its own."""
+        """Move the stream to the end of the queue for the connection's window, unless its own window is exhausted."""
         if stream.send_extra + self.initial_window_bytes > 0:
             self._waiting[stream.id] = stream
             self._waiting.move_to_end(stream.id)

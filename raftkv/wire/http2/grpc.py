@@ -95,8 +95,9 @@ class MessageReader:
     __slots__ = ("_bytes_max", "_incomplete", "_may_inflate")
 
     def __init__(self, bytes_max: int, *, may_inflate: Callable[[int], bool] | None = None) -> None:
-        """`may_inflate`: whether a message may be decompressed to so many bytes;
-        None if compression is not announced.
+        """`may_inflate` decides whether a message may be decompressed to the given size.
+
+        It is None if the request has not announced compression.
         """
         self._bytes_max = bytes_max
         self._may_inflate = may_inflate
@@ -149,7 +150,7 @@ class MessageReader:
     def _inflated(self, data: bytes) -> bytes:
         """Decompress a message, up to the size in its trailer (RFC 1952).
 
-        The size is charged first: a kilobyte can expand to a gigabyte.
+        That size is checked against the limits first, because a kilobyte can expand to a gigabyte.
         """
         claimed_bytes = int.from_bytes(data[-4:], "little")
         self._check_size(claimed_bytes)
@@ -184,7 +185,7 @@ def failure_trailers(failure: Failure) -> bytes:
 def trailers_only(failure: Failure) -> bytes:
     """A response that is only a failure, in one header block."""
     block = RESPONSE_HEADERS + failure_trailers(failure)
-    # Tells a client with an unsupported encoding which ones are supported. For an unknown method it does no harm.
+    # List the supported encodings for a client that used another one. For an unknown method, this does no harm.
     return block + _ACCEPTED_ENCODINGS if failure.number == UNIMPLEMENTED else block
 
 

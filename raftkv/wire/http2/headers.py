@@ -1,9 +1,10 @@
 """Header blocks (HPACK, RFC 7541): the decoder with its cache, and the encoder.
 
 A gRPC client sends the same fields with each request, so its header blocks are the same few bytes of table indexes.
-Decoded blocks are cached until the table changes. The decoder is our own, because `hpack` takes 40 us for a block that
-is not cached, such as one with a new deadline for each request; its static table and its Huffman decoder are used.
-Written blocks do not use the dynamic table, so they are constants and depend on no state of the peer.
+Decoded blocks are cached until the table changes. `hpack` takes 40 us for an uncached block, such as one with a new
+deadline, so only its static table and its Huffman decoder are used.
+
+Encoded blocks do not use the dynamic table, so they are constants and depend on no state of the peer.
 """
 
 from collections import deque
@@ -173,9 +174,9 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
             text = bytes(decode_huffman(raw))
         except HPACKDecodingError as error:
             raise HeaderError("invalid Huffman code") from error
-        if length < 64:  # mostly names
+        if length < 64:  # Short strings are mostly field names, which repeat.
             if len(_strings) >= _CACHED_STRINGS_MAX:
-                _strings.clear()  # the cache is shared, so one client must not fill it for good
+                _strings.clear()  # The cache is shared, so one client must not fill it permanently.
             _strings[raw] = text
     return text, position
 

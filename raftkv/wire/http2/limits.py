@@ -9,7 +9,7 @@ RESETS_BURST: Final = 4096  # a client whose deadlines all pass together resets 
 RESETS_PER_SECOND: Final = 512
 IDLE_FRAMES_BURST: Final = 1024
 IDLE_FRAMES_PER_SECOND: Final = 128
-PING_INTERVAL_MS_MIN: Final = 5_000  # etcd's; more frequent pings count as strikes while nothing else is sent
+PING_INTERVAL_MS_MIN: Final = 5_000  # As in etcd. On an idle connection, more frequent pings count as strikes.
 PING_STRIKES_MAX: Final = 2
 
 
