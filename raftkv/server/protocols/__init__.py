@@ -1,1 +1,1 @@
-"""What a member speaks on its client port: the native protocol, HTTP and etcd's API."""
+"""The protocols of the client port: the native protocol, HTTP and etcd's API."""

@@ -43,12 +43,14 @@ BACKLOG: Final = 1024
 HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
-FINAL_WRITE_TURNS: Final = 5  # turns of the event loop
-# Above client_connections_max: for health checks, and to tell clients why they are refused.
+FINAL_WRITE_TURNS: Final = 5  # At shutdown, tasks get this many turns of the event loop to write their last responses.
+# This many connections are accepted beyond client_connections_max, to serve health checks and to tell other clients why
+# they are refused.
 SURPLUS_CONNECTIONS_MAX: Final = 64
 HEALTH_PATHS: Final = (b"/livez", b"/readyz", b"/health", b"/metrics")
-HEALTH_CONNECTIONS_MAX: Final = 64  # on the port for health checks alone
-STALL_S: Final = 1.0  # a client that sends nothing for so long in the middle of a request must make room for others
+HEALTH_CONNECTIONS_MAX: Final = 64  # The connection limit of the separate port for health checks.
+# When the buffer budget is used up, a request is refused if its client sends no further bytes for this long.
+STALL_S: Final = 1.0
 _SWEEP_MIN: Final = 64
 _NO_HTTP2: Final = frames.settings({}) + frames.goaway(
     0, frames.HTTP_1_1_REQUIRED, b"HTTP/2 (gRPC, the etcd v3 API) is not served by this member"
@@ -80,10 +82,11 @@ class ClientPort:
         tls: TlsContexts | None = None,
         budget: BufferBudget | None = None,
     ) -> None:
-        """`budget`: of request bytes that wait for the rest of their request, on all connections of the member."""
+        """`budget` counts the bytes of incomplete requests on all connections of the member."""
         self.connections_accepted = 0
-        self.connections_refused = 0  # over the limit client_connections_max
-        self.connections_unrecognized = 0  # unknown protocol, or no complete first bytes within the deadline
+        self.connections_refused = 0  # They exceeded client_connections_max, or memory was short.
+        # Their protocol was unknown, or their first bytes did not arrive before the deadline.
+        self.connections_unrecognized = 0
         self.first_bytes_deadline_ms = first_bytes_deadline_ms
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.budget.on_refused = self._make_room
@@ -96,7 +99,8 @@ class ClientPort:
         self._http_server = http_server
         self._http2_server = http2_server
         self._limits = limits
-        self.shortage: Callable[[], Overloaded | None] = lambda: None  # of memory: no new connections meanwhile
+        # This returns an error while the member is short of memory. New connections are refused during that time.
+        self.shortage: Callable[[], Overloaded | None] = lambda: None
         self.tls = tls
         self._limiter = LogLimiter()
         self._servers: list[asyncio.Server] = []
@@ -137,7 +141,7 @@ class ClientPort:
     def _stop_accepting(self) -> None:
         """Close the listening sockets.
 
-        Connections that wait to be accepted are served, or the kernel would reset them.
+        Connections in the listen backlog are accepted first and served, because the kernel would otherwise reset them.
         """
         loop = asyncio.get_running_loop()
         for server in self._servers:
@@ -175,7 +179,7 @@ class ClientPort:
 
     @property
     def connections_open(self) -> int:
-        """Connections of all protocols."""
+        """The number of open connections of all protocols."""
         self._sweep()
         return len(self._transports)
 
@@ -195,7 +199,7 @@ class ClientPort:
         return True
 
     def admit_surplus(self, transport: asyncio.Transport) -> bool:
-        """Keep a connection above the limit until it has said what it wants. Returns False if there are too many."""
+        """Keep a connection beyond the limit until its first bytes arrive. Returns False if too many are kept."""
         if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
             self._surplus = {one for one in self._surplus if not one.is_closing()}
         if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
@@ -217,7 +221,7 @@ class ClientPort:
             logger.info("closed a client connection from %s: %s", remote, why)
 
     def _make_room(self) -> None:
-        """A request was refused because of others that have arrived in part: end those that make no progress."""
+        """Handle an exceeded buffer budget: after STALL_S, refuse the incomplete requests that have not grown."""
         if self._stall_timer is None:
             self._sweep()
             connections = [transport.get_protocol() for transport in self._transports]
@@ -245,11 +249,11 @@ class ProtocolDetector(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
         self._seen = b""
-        self._is_surplus = False  # above the limit of connections
+        self._is_surplus = False  # The connection is beyond the limit, and may only make a health check.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport. Both loops set
-        # TCP_NODELAY.
+        # A cast replaces isinstance, because uvloop's transports do not derive from asyncio.Transport. Both event loops
+        # set TCP_NODELAY themselves.
         stream = cast(asyncio.Transport, transport)
         self._is_surplus = not self._port.admit(stream)
         if self._is_surplus and not self._port.admit_surplus(stream):
@@ -264,19 +268,23 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._seen += data
         protocol = detect_protocol(self._seen)
+        # The buffer budget is used up. Only a connection that has sent much is refused, in its own protocol.
         if not self._port.budget.add(len(data)) and protocol and len(self._seen) >= SMALL_BYTES:
             self._hand_over(refuse(protocol, self._port.budget.refusal()))
             return
+        # None means an unknown protocol. With "" or an incomplete HTTP head, the detector waits for more bytes.
         if protocol is None:
             is_tls = self._seen.startswith(TLS_HANDSHAKE)
             self._refuse("it starts TLS, but this port has no certificate" if is_tls else "unknown protocol")
         elif protocol and not (protocol == HTTP1 and self._head_is_incomplete()):
-            # A health check that is refused would have this member restarted because of its clients.
+            # Health checks are served even beyond the limit. Otherwise too many clients would get this member
+            # restarted.
             is_served = not self._is_surplus or (protocol == HTTP1 and _is_health_check(self._seen))
             self._hand_over(self._port.factories[protocol]() if is_served else refuse(protocol, self._port.refusal()))
 
     def _head_is_incomplete(self) -> bool:
-        # The head is handed over whole, so that the deadline of this port limits a slow first request, too.
+        # The head is handed over only when it is complete, so that the deadline of this port limits a slow first
+        # request, too.
         seen = self._seen
         return b"\r\n\r\n" not in seen and b"\n\n" not in seen and len(seen) < HTTP_HEAD_BYTES_MAX
 
@@ -341,7 +349,7 @@ class Refusal(asyncio.Protocol):
 def refuse(protocol: str, error: RaftKVError) -> Refusal:
     """Refuses a connection of this protocol with an error."""
     if protocol == NATIVE:
-        return Refusal(new_packer().pack((0, failure(error))))  # id 0: about the connection
+        return Refusal(new_packer().pack((0, failure(error))))  # Request id 0 marks an error of the whole connection.
     if protocol == HTTP2:
         return Refusal(frames.settings({}) + frames.goaway(0, frames.ENHANCE_YOUR_CALM, error.message.encode()))
     return Refusal(refusal_bytes(error))

@@ -19,10 +19,10 @@ TLS_RELOAD_SECONDS: Final = 0.5
 
 
 class Standby:
-    """Listens on the client port, and on that for health checks, inside of its `async with` block."""
+    """Listens on the client port and on the port for health checks during its `async with` block."""
 
     def __init__(self, config: DaemonConfig, tls: TlsContexts | None, reason: str) -> None:
-        """`tls`: of the client port."""
+        """`tls` is used for the client port only."""
         self._reason = reason
         self._config = config
         self._tls = tls
@@ -32,7 +32,7 @@ class Standby:
         self._reload: asyncio.TimerHandle | None = None
 
     def say(self, reason: str) -> None:
-        """Give this reason from now on."""
+        """Refuse requests with this reason from now on, and report it to systemd."""
         if reason != self._reason:
             self._reason = reason
             # Without READY, `systemctl start` would not return, and the operator could not type the next command.
@@ -60,12 +60,13 @@ class Standby:
             self._config.limits,
             tls=tls,
         )
-        # A gRPC client takes any frame for a working connection, and would connect again without a pause.
+        # HTTP/2 is refused without a frame. A gRPC client treats any frame as a successful connection, and would then
+        # reconnect without backoff.
         port.factories[HTTP2] = lambda: Refusal(b"")
         return port
 
     def _reload_tls(self) -> None:
-        """The wait may outlast a certificate."""
+        """Reload changed certificates periodically, because the standby may last longer than a certificate is valid."""
         if self._tls is not None:
             self._tls.reload_if_changed()
             self._reload = asyncio.get_running_loop().call_later(TLS_RELOAD_SECONDS, self._reload_tls)

@@ -10,9 +10,10 @@ from raftkv.errors import Overloaded
 from raftkv.wire.etcd.statuses import RESOURCE_EXHAUSTED, Status
 
 STALL_S: Final = 10.0
-READ_BYTES_MIN: Final = 1 * MIB  # within STALL_S
+READ_BYTES_MIN: Final = 1 * MIB  # A client that reads less than this within STALL_S counts as stalled.
+# While the member is short of memory, a list is refused once it has grown to this size.
 BUILT_BYTES_WHEN_SHORT: Final = 16 * MIB
-POLL_S: Final = 0.02  # transports do not tell when a client has read a part
+POLL_S: Final = 0.02  # Polling is needed because a transport does not report that its client has read some bytes.
 
 
 class AnswerHolder:
@@ -22,18 +23,18 @@ class AnswerHolder:
 
     @property
     def unread_bytes(self) -> int:
-        """What is left in memory."""
+        """The answer bytes that are still in memory because the client has not read them."""
         raise NotImplementedError
 
     def end_unread(self) -> None:
-        """Close the connection: its client does not read."""
+        """Close the connection, because its client does not read."""
         raise NotImplementedError
 
 
 class ListTurn:
-    """Held by the call whose long list is being built.
+    """The right to build a long list. Only one call holds it at a time.
 
-    The turn ends when nobody refers to it, however the call ends.
+    The turn ends when the last reference to this object is dropped, however the call ends.
     """
 
     __slots__ = ("__weakref__", "built_bytes")
@@ -53,22 +54,24 @@ class AnswerBudget:
     """
 
     def __init__(self, bytes_max: int = GIB) -> None:
-        # The error while the whole member is short of memory.
+        # This returns an error while the whole member is short of memory, and otherwise None.
         self.shortage: Callable[[], Overloaded | None] = lambda: None
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
-        # With what was unread when the client had last read READ_BYTES_MIN, or came later, and that time.
+        # Each holder has a byte count and the time of its client's last progress (READ_BYTES_MIN read). The count is
+        # what was unread at that time, plus the answers added since.
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()
-        self._held_bytes = 0  # at the last count, with all that came later
+        self._held_bytes = 0  # The unread bytes at the last `_count`, plus the answers added since.
         self._next_count_s = 0.0
         self._turn: ref[ListTurn] | None = None
         self._waiting_lists: deque[Callable[[ListTurn], None]] = deque()
 
     def hold(self, holder: AnswerHolder, size_bytes: int) -> None:
-        """A large answer was handed to this holder. It counts until it is read."""
+        """Count a large answer against the budget until the holder's client has read it."""
         self._held_bytes += size_bytes
         unread_bytes, since_s = self._holders.get(holder, (0, 0.0))
-        if not unread_bytes or holder.unread_bytes <= size_bytes:  # it has read all others
+        # The client has read all earlier answers, so its stall time starts anew.
+        if not unread_bytes or holder.unread_bytes <= size_bytes:
             unread_bytes, since_s = 0, asyncio.get_running_loop().time()
         self._holders[holder] = unread_bytes + size_bytes, since_s
 
@@ -93,7 +96,10 @@ class AnswerBudget:
         return built_bytes + self._held_bytes < bytes_max
 
     def _count(self, now_s: float) -> None:
-        """Somebody waits: ask all holders what is left, and end those that do not read. There may be thousands."""
+        """Recount the unread bytes, and disconnect stalled clients.
+
+        This runs only while a read waits for room, because there may be thousands of holders.
+        """
         self._held_bytes = 0
         for holder, (before_bytes, since_s) in list(self._holders.items()):
             unread_bytes = holder.unread_bytes
@@ -108,7 +114,7 @@ class AnswerBudget:
             self._held_bytes += unread_bytes
 
     def refusal_of_list(self, built_bytes: int) -> Status | None:
-        """Why a list that is built in part must end: it can never fit, or the member is short of memory."""
+        """The error that ends a partly built list if it can never fit or memory is short; otherwise None."""
         if built_bytes >= self._list_bytes_max:
             most = f"{self._list_bytes_max // MIB} MiB, which is what this member has memory for"
             return Status(RESOURCE_EXHAUSTED, f"the answer is larger than {most}: set a limit, and read page by page")
@@ -118,7 +124,10 @@ class AnswerBudget:
     # Turns of long lists.
 
     def take_turn(self) -> ListTurn | None:
-        """Start to build a list of several pages. None: another one is being built, so call `wait_for_turn`."""
+        """Take the turn to build a list of several pages.
+
+        Returns None while another list is being built or waits. Then call `wait_for_turn`.
+        """
         if self._turn is not None or self._waiting_lists:
             return None
         return self._new_turn()

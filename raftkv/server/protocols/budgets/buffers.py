@@ -5,7 +5,7 @@ from typing import Callable, Final
 from raftkv.common.limits import KIB
 from raftkv.errors import Overloaded
 
-# A connection that has sent less is not refused for the sake of others: health checks must get through.
+# A connection that buffers less than this is served even if the budget is used up, so that health checks get through.
 SMALL_BYTES: Final = 16 * KIB
 
 
@@ -16,11 +16,11 @@ class BufferingConnection:
 
     @property
     def unfinished_bytes(self) -> int:
-        """Counted bytes that wait only for the client to send the rest."""
+        """The buffered bytes of requests whose rest the client has not sent yet."""
         raise NotImplementedError
 
     def end_unfinished(self, error: Overloaded) -> None:
-        """Refuse what is unfinished."""
+        """Refuse the incomplete requests of this connection with `error`."""
         raise NotImplementedError
 
 
@@ -32,9 +32,9 @@ class BufferBudget:
     def __init__(
         self, bytes_max: int, total: "BufferBudget | None" = None, *, name: str = "http2_partial_bytes_total_max"
     ) -> None:
-        """`name`: of the limit."""
+        """`total` is a shared budget that counts the same bytes. `name` names the limit in error messages."""
         self.bytes = 0
-        self.on_refused: Callable[[], None] = lambda: None  # called each time a limit is exceeded
+        self.on_refused: Callable[[], None] = lambda: None  # This is called each time the limit is exceeded.
         self._bytes_max = bytes_max
         self._total = total
         self._name = name
@@ -49,7 +49,7 @@ class BufferBudget:
         return (self._total is None or self._total.add(size_bytes)) and fits
 
     def has_room(self, size_bytes: int) -> bool:
-        """Whether `add` would accept so many bytes."""
+        """Whether `add` would accept this many more bytes."""
         return self.bytes + size_bytes <= self._bytes_max and (self._total is None or self._total.has_room(size_bytes))
 
     def refusal(self) -> Overloaded:

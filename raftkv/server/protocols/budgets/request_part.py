@@ -10,10 +10,11 @@ from raftkv.common.limits import KIB, Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
 from raftkv.errors.base import how_to_raise
 
-OVERHEAD_BYTES: Final = 64 * KIB  # what surrounds the keys and values that request_bytes_max counts
+OVERHEAD_BYTES: Final = 64 * KIB  # Room for the framing, which request_bytes_max does not count.
 _ITEMS_MIN: Final = 8_192
 
-# msgpack's types from 0xc0 to 0xdf. The bytes that follow the first one, or the size of the length that follows it.
+# The tables map msgpack's type bytes from 0xc0 to 0xdf to a size. In _FIXED it is the size of the value after the type
+# byte. In the others it is the size of the length field.
 _FIXED: Final = {
     0xC0: 0,
     0xC2: 0,
@@ -35,12 +36,12 @@ _MAPS: Final = {0xDE: 2, 0xDF: 4}
 
 
 def request_items_max(limits: Limits) -> int:
-    """More items than any valid request has."""
+    """An upper bound for the number of items in a valid request."""
     return max(_ITEMS_MIN, 2 * limits.keep_alive_leases_max, 2 * limits.wait_keys_max, 64 * limits.txn_operations_max)
 
 
 class RequestPart:
-    """The bytes from the beginning of the request on. `add` finds its end without decoding it."""
+    """The received bytes of one request. `add` finds the end of the request without decoding it."""
 
     __slots__ = ("_bytes_max", "_items_left", "_items_max", "_limits", "_position", "data")
 
@@ -49,13 +50,13 @@ class RequestPart:
         self._limits = limits
         self._bytes_max = limits.frame_bytes_max + OVERHEAD_BYTES
         self._items_max = request_items_max(limits)
-        self._items_left = 1  # that are announced and not passed yet
-        self._position = 0  # of the next item, perhaps behind the received bytes
+        self._items_left = 1  # The number of items that were announced but not scanned yet.
+        self._position = 0  # The offset of the next item. It may lie beyond the received bytes.
 
     def add(self, data: bytes | bytearray) -> bool:
-        """Whether the request is complete now.
+        """Append `data`, and return whether the request is complete now.
 
-        More may follow it in `data`. Raises RequestTooLarge or ProtocolError.
+        `data` may extend beyond the end of the request. Raises RequestTooLarge or ProtocolError.
         """
         self.data += data
         received, position, items_left = self.data, self._position, self._items_left
@@ -66,6 +67,7 @@ class RequestPart:
                 position += 1
                 items_left -= 1
                 continue
+            # A short map (0x80), array (0x90) or string (0xa0) has its length in the type byte.
             if first < 0xC0:
                 count = first & 0x1F if first >= 0xA0 else first & 0x0F
                 position += 1

@@ -21,11 +21,11 @@ class RequestTurns:
     def __init__(self, slice_s: float = SLICE_S) -> None:
         self.slice_s = slice_s
         self._waiting: deque[Callable[[], None]] = deque()
-        self._used_s = 0.0  # in this turn of the event loop
+        self._used_s = 0.0  # The time that connections have used in this turn of the event loop.
 
     @property
     def is_over(self) -> bool:
-        """Whether connections have used up this turn of the event loop: what can wait must do so."""
+        """Whether connections have used up the slice of this turn. Work that can be deferred must then wait."""
         return self._used_s >= self.slice_s
 
     def use(self, began_s: float) -> None:

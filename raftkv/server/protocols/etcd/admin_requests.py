@@ -1,6 +1,4 @@
-"""Requests that handlers of the etcd API make besides single commands: admin requests, membership changes, barriers,
-retries.
-"""
+"""Helpers for the handlers of the etcd API: admin requests, membership changes, read barriers and retries."""
 
 import asyncio
 from typing import Any, Final, Mapping
@@ -23,7 +21,7 @@ RETRY_INTERVAL_S: Final = 0.1
 async def admin_request(server: EtcdServer, command: Command, caller: Caller, *, is_long: bool = False) -> Answer:
     """Have this member carry out a request of server/api/admin.py. Raises RaftKVError.
 
-    `is_long`: it has no timeout, and goes on until the call is cancelled.
+    With `is_long`, the request has no timeout and runs until the call is cancelled.
     """
     waiter = AnswerWaiter()
     timeout_ms = 0 if is_long else server.api.request_timeout_ms
@@ -38,7 +36,10 @@ def authorize(server: EtcdServer, command: Command, caller: Caller) -> None:
 
 
 def authorize_audited(server: EtcdServer, command: Command, caller: Caller) -> None:
-    """As `authorize`, and a refusal is a line of the audit trail. The command needs only the items that it shows."""
+    """Like `authorize`, but a refusal is written to the audit trail.
+
+    The command needs to contain only the items that the audit line shows.
+    """
     try:
         authorize(server, command, caller)
     except RaftKVError as error:
@@ -54,7 +55,7 @@ async def barrier(server: EtcdServer, timeout_ms: int = 0) -> None:
 async def retry_until_known(server: EtcdServer, command: Command, caller: Caller) -> Answer:
     """Carry out an idempotent command, and repeat it while its outcome is unknown or there is no leader.
 
-    Raises RaftKVError when the time for a request is over.
+    Raises RaftKVError for any other error, and when the request timeout has passed.
     """
     loop = asyncio.get_running_loop()
     ends = loop.time() + server.api.request_timeout_ms / 1000
@@ -74,7 +75,7 @@ async def change_members(
 ) -> Mapping[str, Any] | None:
     """Have the leader change the membership.
 
-    A leader that is to be removed first transfers leadership, and the next one is asked.
+    If the leader itself is to be removed, it first transfers leadership. The request then goes to the new leader.
 
     The request is repeated while its outcome is unknown. The error `done_if` then means that an earlier attempt
     succeeded, and the result is None. Raises RaftKVError.

@@ -24,7 +24,7 @@ from raftkv.wire.users import USER_ADD, USER_CHANGE_PASSWORD
 
 
 async def enable(server: EtcdServer, call: RpcCall, request: rpc.AuthEnableRequest) -> rpc.AuthEnableResponse:
-    """Refused unless members authenticate each other (docs/auth.md)."""
+    """Enable authentication. This is refused unless members authenticate each other (docs/auth.md)."""
     try:
         server.api.authenticator.check_peers()
     except InsecurePeers as error:
@@ -56,7 +56,7 @@ async def user_add(server: EtcdServer, call: RpcCall, request: rpc.AuthUserAddRe
 async def change_password(
     server: EtcdServer, call: RpcCall, request: rpc.AuthUserChangePasswordRequest
 ) -> rpc.AuthUserChangePasswordResponse:
-    """Also ends the logins and tokens of the user."""
+    """Change a user's password. This also invalidates the user's logins and tokens."""
     authorize_audited(server, [USER_CHANGE_PASSWORD, 0, request.name], call.caller)
     check_no_hash(request)
     password_hash = await server.api.authenticator.hash_password(request.password)

@@ -26,8 +26,9 @@ _PORT_MAX: Final = 65_535
 
 
 def peer_address(peer_urls: Sequence[str]) -> str | None:
-    """HOST:PORT from the peer URL of a member; None if it is invalid, or not exactly one. etcd accepts several, raftkv
-    does not.
+    """HOST:PORT from the peer URL of a member; None unless there is exactly one URL, and it is valid.
+
+    etcd accepts several peer URLs, but raftkv does not.
     """
     if len(peer_urls) != 1:
         return None
@@ -50,7 +51,10 @@ def urls(scheme: str, address: str) -> list[str]:
 
 
 def is_learner(row: Mapping[str, Any]) -> bool:
-    """A member that is being promoted automatically is none: in etcd, a learner stays one until it is promoted."""
+    """Whether etcd's API shows the member as a learner.
+
+    A member that raftkv will promote automatically does not count, because etcd never promotes a learner by itself.
+    """
     return not row["voter"] and not row["wants_vote"]
 
 
@@ -95,7 +99,7 @@ async def member_remove(
 async def member_update(
     server: EtcdServer, call: RpcCall, request: rpc.MemberUpdateRequest
 ) -> rpc.MemberUpdateResponse:
-    """Change the peer address of a member. A running member announces its own address, which then counts."""
+    """Change the peer address of a member. A running member overrides it with the address that it announces."""
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
     # Repeating the request succeeds as well, so no error can mean that an earlier attempt succeeded.
     members = await _change(server, call, mapping, Internal)

@@ -1,5 +1,6 @@
-"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py): each
-`flush` submits one group per kind.
+"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py).
+
+Each `flush` submits one group per kind of command.
 
 Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this
 member. Writes and leader-only lease requests are forwarded to the leader, because clients of etcd do not follow
@@ -43,11 +44,11 @@ class ResponseWriter(Protocol):
         ...
 
     def on_response(self, tag: int, response: Reply) -> None:
-        """A message, or its bytes if the batcher was made with `in_bytes`."""
+        """Receive a response. It may be encoded already if the batcher was made with `in_bytes`."""
         ...
 
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
-        """The response to a long range; `encode_part` of the batcher has encoded its key-values."""
+        """Receive the response to a long range. The batcher's `encode_part` has encoded its key-values."""
         ...
 
     def on_failure(self, tag: int, status: Status) -> None: ...
@@ -66,11 +67,11 @@ class _Pending:
     deadline_ms: Milliseconds
     caller: Caller
     long_range: LongRange | None = None  # the pages received so far
-    turn: ListTurn | None = None  # to build an answer of several pages
+    turn: ListTurn | None = None  # The right to build an answer of several pages.
 
 
 class CommandBatcher:
-    """Submits commands in groups and hands their responses to a ResponseWriter. The ResponseSink of its groups."""
+    """Submits commands in groups and hands their responses to a ResponseWriter. It is the groups' ResponseSink."""
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class CommandBatcher:
         in_bytes: bool = False,
         encode_part: EncodePart = protobuf_part,
     ) -> None:
-        """`in_bytes`: the writer accepts encoded responses, which are faster for the most frequent methods."""
+        """`in_bytes` says that the writer accepts encoded responses, which are faster for the most frequent methods."""
         self._server = server
         self._in_bytes = in_bytes
         self._encode_part = encode_part
@@ -91,18 +92,18 @@ class CommandBatcher:
         self._limits = server.api.limits
         self._responses: ResponseWriter | None = responses
         self._pending: dict[int, _Pending] = {}
-        self._audited: dict[int, audit.OnAnswer] = {}  # by the `id` of a command in flight
+        self._audited: dict[int, audit.OnAnswer] = {}  # The key is the `id()` of a command in flight.
         self._caller = ANONYMOUS
-        self.host = ""  # of the client; flush before it changes
+        self.host = ""  # The client's host. Call `flush` before changing it.
         self._writes = Group()
         self._lease_requests = Group()
         self._reads = Group()
         self._serializable_reads = Group()
-        self.in_flight_bytes = 0  # of writes
+        self.in_flight_bytes = 0  # The size of the submitted writes that have no answer yet.
 
     @property
     def in_flight(self) -> int:
-        """Submitted calls without a response."""
+        """The number of submitted calls that have no response yet."""
         return len(self._pending)
 
     @property
@@ -122,6 +123,7 @@ class CommandBatcher:
         if limits is not self._limits:
             self._limits, self._key_bytes_max = limits, limits.key_bytes_max
             self._plain_value_bytes_max = plain_value_bytes_max(limits)
+        # A plain get or put is certainly valid and is never audited, so it skips both steps.
         if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
             command, self._key_bytes_max, self._plain_value_bytes_max
         ):
@@ -134,6 +136,7 @@ class CommandBatcher:
             on_answer = audit.begin(self._service, command, caller)
             if on_answer is not None:
                 self._audited[id(command)] = on_answer
+        # All commands of a group have the same caller.
         if caller != self._caller:
             self.flush()
             self._caller = caller
@@ -233,7 +236,7 @@ class CommandBatcher:
         responses.on_batch_end()
 
     def _without_cancelled(self, group: Group) -> Group | None:
-        """What the client still wants of a group that is submitted again."""
+        """Remove cancelled calls from a group before it is submitted again. Returns None if no call is left."""
         wanted = [pair for pair in zip(group.request_ids, group.commands, strict=True) if pair[0] in self._pending]
         if len(wanted) < len(group.commands):
             self._finish_group(group)
@@ -273,7 +276,9 @@ class CommandBatcher:
                 return False
             if following is not None and call.turn is None:
                 call.turn = self._server.answer_budget.take_turn()
-                if call.turn is None:  # this page would take memory until then, so it is read again
+                # Another list is being built. Keeping this page would take memory, so it is dropped and read again
+                # later.
+                if call.turn is None:
                     self._server.answer_budget.wait_for_turn(partial(self._start_list, tag, call, command))
                     return True
             call.long_range = LongRange(answer, self._server.header_ids(), self._encode_part)
@@ -282,13 +287,13 @@ class CommandBatcher:
         return True
 
     def _start_list(self, tag: int, call: _Pending, command: Command, turn: ListTurn) -> None:
-        """It is the turn of this call, unless it was cancelled."""
+        """Start building the list now that the call has its turn, unless the call was cancelled."""
         if self._pending.get(tag) is call:
             call.turn = turn
             self._read_page(tag, call, command)
 
     def _read_page(self, tag: int, call: _Pending, command: Command) -> None:
-        """The leader has confirmed the first read of the call, so this one needs no confirmation."""
+        """Read a page from the local store. It needs no ReadIndex, because the leader has confirmed the first read."""
         self._service.read_now(Group(self, [tag], [command], deadline_ms=call.deadline_ms, caller=call.caller))
 
     def _encode_page(self, tag: int, call: _Pending, long_range: LongRange, following: Command | None) -> None:

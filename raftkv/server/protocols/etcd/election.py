@@ -82,7 +82,8 @@ async def observe(
         try:
             async with aclosing(_leader_values(server, call, request.name)) as values:
                 async for items, revision in values:
-                    if items[1] != sent[0] or items[2] > sent[1]:  # an interrupted watch repeats them
+                    # After an interrupted watch, the last value is read again and must be skipped.
+                    if items[1] != sent[0] or items[2] > sent[1]:
                         sent = (items[1], items[2])
                         yield recipes.leader_response(items, server.header_ids(), revision)
         except RaftKVError as error:
@@ -98,8 +99,9 @@ async def observe(
 async def _leader_values(
     server: EtcdServer, call: RpcCall, name: bytes
 ) -> AsyncGenerator[tuple[KeyValueItems, Revision], None]:
-    """The key-values of the current leader, or of the next one, until its key is deleted; each with a revision for the
-    header.
+    """Yield each value of the leader's key until the key is deleted, with a revision for the response header.
+
+    If there is no leader, wait for the next one.
     """
     prefix = recipes.prefix_of(name)
     answer = await retry_until_known(server, recipes.oldest_command(name), call.caller)

@@ -84,7 +84,7 @@ class RpcError(Exception):
 
 
 def status_of_exception(error: Exception) -> Status:
-    """The status with which a call ends whose handler has raised this. A bug is logged."""
+    """The status of a call whose handler has raised `error`. An unexpected exception is logged as a bug."""
     if isinstance(error, RpcError):
         return error.status
     if isinstance(error, RaftKVError):

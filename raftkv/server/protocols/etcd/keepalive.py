@@ -27,7 +27,7 @@ from raftkv.wire.identity import Caller
 
 
 class KeepAliveServer(Protocol):
-    """What a stream needs of the EtcdServer, which imports this file for its batcher."""
+    """The part of EtcdServer that a stream uses. Importing EtcdServer here would be circular."""
 
     api: LocalApi
     keepalives: "KeepAliveBatcher"
@@ -71,7 +71,7 @@ class KeepAliveStream:
         self._server.api.on_stop.discard(self._on_stop)
 
     def _on_stop(self, error: RaftKVError) -> None:
-        """This member stops: end the stream after the responses, so that the client opens it on another one."""
+        """This member stops. End the stream after the pending responses, so that the client reopens it elsewhere."""
         self._stop_error = error
         self.send_responses()
 
@@ -112,7 +112,7 @@ class KeepAliveBatcher:
         self._added: dict[Caller, list[_Request]] = {}
 
     def add(self, request: _Request, caller: Caller) -> None:
-        """Send it together with all others of this turn."""
+        """Queue the request. All requests of this turn of the event loop are sent together."""
         if not self._added:
             asyncio.get_running_loop().call_soon(self._send_added)
         self._added.setdefault(caller, []).append(request)
@@ -139,7 +139,9 @@ class _Batch:
         self.api.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
 
     def _renewable(self, lease_id: int) -> int:
-        """The id to renew: for a restored lease 0, which the leader answers as a lease that has ended.
+        """The lease id to send to the leader.
+
+        A lease from before a restore or a recovery is sent as 0, which the leader reports as expired.
 
         Clients of etcd do not compare cluster ids. Only this tells them that their locks may be gone.
         """
@@ -156,7 +158,8 @@ class _Batch:
             return
         error = error_of(answer)
         if isinstance(error, PermissionDenied) and len(self.requests) > 1:
-            for request in self.requests:  # one by one: a lease without permission must not fail the others
+            # Each request is retried alone, so that one denied lease does not fail the others.
+            for request in self.requests:
                 _Batch(self.api, [request]).send(group.caller, group.deadline_ms)
         elif not self.api.service.leader_wait.keeps(group, answer):
             for request in self.requests:

@@ -1,5 +1,4 @@
-"""etcd's Lock service, and the queue that it shares with elections: the member enters it for its client, waits, and
-leaves.
+"""etcd's Lock service, and the queue that it shares with elections. The member waits in the queue for its client.
 
 The wait survives a change of leader: idempotent commands are repeated, and watches start again at the revision they had
 reached. It ends only if no leader is found for as long as a request may take. Then, and if the client cancels the call,
@@ -33,9 +32,11 @@ _Response = TypeVar("_Response")
 
 
 def recipe_status(error: RaftKVError) -> Status:
-    """Unknown for all errors, as in etcd: its lock and election services call etcd through a client.
+    """The status for an error of a lock or election call.
 
-    If the member stops, the client sees that its connection ends, and may wait elsewhere: that is Unavailable.
+    It is Unknown, as in etcd, whose lock and election services call etcd through a client.
+
+    The exception is a member that stops. That is Unavailable, like a lost connection, so the client may wait elsewhere.
     """
     status = status_of(error)
     return status if isinstance(error, ShuttingDown) else Status(UNKNOWN, status.text)
@@ -98,7 +99,7 @@ async def enter(server: EtcdServer, caller: Caller, name: bytes, lease: int, val
 def leave_in_background(server: EtcdServer, entry: QueueEntry) -> "asyncio.Task[None]":
     """Delete the entry of a call that was cancelled or has failed.
 
-    The member does it in its own name: the user may have lost the login or the permission since it entered.
+    The member deletes it with its own permissions, because the user may have lost the login or the permission.
     """
     return _run_in_background(server, _leave(server, entry))
 

@@ -1,6 +1,4 @@
-"""etcd's Maintenance service: status, alarms, downgrades, hashes, leadership transfer, defragmentation, and a backup as
-a stream.
-"""
+"""etcd's Maintenance service: status, alarms, downgrades, hashes, leadership transfer, defragmentation, backups."""
 
 import re
 from typing import AsyncGenerator, Final
@@ -78,7 +76,8 @@ def downgrade_target(version: str) -> str:
 
 
 _READ_EVERYTHING: Final = [BACKUP_OPEN]  # a hash covers all data, so it needs the permission for a backup
-HASH_OF_NOTHING: Final = 1  # etcd's is not 0 either: JSON leaves a field out that is 0
+# This replaces a hash of 0, which JSON would omit. etcd's hash of an empty store is not 0 either.
+HASH_OF_NOTHING: Final = 1
 PIECE_BYTES: Final = 256 * 1024  # hashing this much takes well below a millisecond
 
 
@@ -174,7 +173,8 @@ async def snapshot(
     Reading pauses while the client does not read.
     """
     authorize_audited(server, [BACKUP_OPEN], call.caller)
-    await barrier(server, call.timeout_ms)  # it waits out an election, during which BACKUP_OPEN would be refused
+    # The barrier waits for the end of an election, during which BACKUP_OPEN would be refused.
+    await barrier(server, call.timeout_ms)
     _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)
     stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)
     try:

@@ -21,20 +21,18 @@ _tables: dict[str, dict[int, Any]] = {}
 
 
 def message_bytes_max(limits: Limits) -> int:
-    """Largest request message in protobuf. etcd accepts so much more than its request limit."""
+    """Largest request message in protobuf. As in etcd, it may exceed the request limit by 512 KiB."""
     return limits.request_bytes_max + 512 * KIB
 
 
 def check_items(data: bytes, request_type: Any, limits: Limits) -> None:
-    """Raises TooManyOperations or RequestTooLarge for an encoded protobuf message with more items than
-    any valid one.
-    """
+    """Raises TooManyOperations or RequestTooLarge if a protobuf message has more items than any valid one."""
     if len(data) > SMALL_BYTES and _has_more(data, request_type.DESCRIPTOR, request_items_max(limits)):
         raise _refusal(request_type)
 
 
 def check_json_items(data: bytes, request_type: Any, limits: Limits) -> None:
-    """The same for JSON. Bytes are in base64 there, which has none of these characters."""
+    """Like `check_items`, for JSON. It counts commas and opening brackets, which base64 values never contain."""
     if len(data) > SMALL_BYTES and sum(map(data.count, (b",", b"{", b"["))) > request_items_max(limits):
         raise _refusal(request_type)
 
@@ -44,8 +42,9 @@ def _refusal(request_type: Any) -> RaftKVError:
 
 
 def _table(descriptor: Any) -> dict[int, Any]:
-    """What the fields with a length contain, by their number: a message, numbers (an empty mapping), or None for bytes
-    and text.
+    """The contents of a message's fields, by field number.
+
+    A message field has its descriptor, and a numeric field has _NOTHING. Bytes and text fields are left out.
     """
     table = _tables.get(descriptor.full_name)
     if table is None:
@@ -57,7 +56,7 @@ def _table(descriptor: Any) -> dict[int, Any]:
 
 
 def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
-    """False for malformed messages, too: the decoder says what is wrong with them."""
+    """Whether the message has more than `items_max` items. A malformed one gives False: the decoder reports it."""
     parts = [(0, len(data), descriptor)]
     try:
         while parts:
@@ -85,7 +84,7 @@ def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
                         return False
                     inner = table.get(tag >> 3)
                     if inner is _NOTHING:
-                        items_max -= size  # packed numbers
+                        items_max -= size  # Each byte of a packed field may be one number.
                     elif inner is not None:
                         parts.append((position, position + size, inner))
                     position += size

@@ -15,7 +15,8 @@ from raftkv.server.protocols.etcd.translate.responses import fill_key_value, sta
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import UNIMPLEMENTED
 
-PART_BYTES: Final = 1024 * 1024  # with one more value, a part fits into the 4 MiB that gRPC clients accept by default
+# A part of this size plus one more value fits into the 4 MiB that gRPC clients accept by default.
+PART_BYTES: Final = 1024 * 1024
 
 
 async def range_stream(
@@ -23,7 +24,8 @@ async def range_stream(
 ) -> AsyncGenerator[rpc.RangeStreamResponse, None]:
     """All pages are read at the revision of the first one."""
     check_command(range_command(request), server.api.limits)
-    # Without an order, another target than the key means that it ascends, as for Range.
+    # As in Range, a sort target other than the key implies ascending order by that target. So such a target is a custom
+    # order even if `sort_order` is NONE.
     if request.sort_target != rpc.RangeRequest.KEY or request.sort_order == rpc.RangeRequest.DESCEND:
         raise RpcError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if (
@@ -42,11 +44,12 @@ async def range_stream(
         for items in answer[2]:
             if len(part.range_response.kvs) >= KEYS_PER_TURN or size_bytes >= PART_BYTES:
                 yield part
-                await asyncio.sleep(0)  # other requests have their turn
+                await asyncio.sleep(0)  # This lets other requests run.
                 part, size_bytes = rpc.RangeStreamResponse(), 0
             fill_key_value(part.range_response.kvs.add(), items)
             size_bytes += len(items[0]) + len(items[5])  # key and value
-        following = next_page(command, answer, serializable=True)  # this member has the revision of the first page
+        # Later pages need no ReadIndex, because this member has applied the revision of the first page.
+        following = next_page(command, answer, serializable=True)
         if following is None:
             break
         command, answer = following, await server.api.execute(following, call.caller, call.timeout_ms)

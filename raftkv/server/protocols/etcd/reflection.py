@@ -9,7 +9,7 @@ from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.server.protocols.etcd.translate.reflection import respond
 from raftkv.wire.etcd.statuses import RESOURCE_EXHAUSTED
 
-WAITING_MAX: Final = 64  # requests of a client that does not read the responses
+WAITING_MAX: Final = 64  # At most this many requests are queued while the client does not read the responses.
 
 
 class Reflection:

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from typing import Final, Mapping
 
 STATUSES: Final = 17  # gRPC's statuses, 0 to 16
-CLIENT_VERSIONS_MAX: Final = 32  # clients can send any version: further ones are counted together
+# Clients can send any version string, so versions beyond this number are counted together.
+CLIENT_VERSIONS_MAX: Final = 32
 UNARY: Final = "unary"
 UNKNOWN_VERSION: Final = "unknown"
 OTHER_VERSIONS: Final = "other"
@@ -29,17 +30,17 @@ class CallCounts:
     """Counters of all methods of a member, for all protocols together."""
 
     def __init__(self, kinds: Mapping[str, str]) -> None:
-        self.kinds = kinds  # by path: the type of the method in the words of gRPC's metrics
+        self.kinds = kinds  # The type of each method by its path, as gRPC's metrics name it.
         self.methods = {path: MethodCounts() for path in kinds}
-        self.received_bytes = 0  # read from the sockets of gRPC connections
+        self.received_bytes = 0  # The bytes read from the sockets of gRPC connections.
         self.sent_bytes = 0
-        # By whether the call is a stream, and the version that the client sends.
+        # The number of calls, keyed by whether the call is a stream and by the client's version.
         self.requests: dict[tuple[bool, str], int] = {}
 
     def of(self, path: str) -> MethodCounts:
         """The counters of one method, for the caller to increment.
 
-        Only for existing methods, so that the number of metrics is limited.
+        Call it only for methods that exist, so that the number of metrics stays limited.
         """
         counts = self.methods.get(path)
         if counts is None:

@@ -1,4 +1,4 @@
-"""What the handlers of the etcd API call: one EtcdServer per member, made by server/server.py."""
+"""EtcdServer, which the handlers of the etcd API share. server/server.py makes one per member."""
 
 import asyncio
 import logging
@@ -23,7 +23,7 @@ from raftkv.wire.etcd.statuses import Status, status_of
 
 log = logging.getLogger("raftkv.etcd")
 
-TOKEN_NAMES: Final = ("token", "authorization")  # of gRPC clients, and of the JSON gateway
+TOKEN_NAMES: Final = ("token", "authorization")  # gRPC clients use the first name, and the JSON gateway the second.
 START_POLL_S: Final = 0.025
 START_S_MAX: Final = 5.0
 
@@ -46,12 +46,12 @@ class EtcdServer:
         return HeaderIds(*self.api.view.header_ids)
 
     def header(self, revision: Revision | None = None) -> ResponseHeader:
-        """The header of a response; without a revision, with the one that is applied here."""
+        """The header of a response. `revision` defaults to the revision that this member has applied."""
         return header(self.header_ids(), self.api.view.revision if revision is None else revision)
 
     @property
     def has_calls(self) -> bool:
-        """Whether a call with one response is in progress, or the clean-up of one that was cancelled."""
+        """Whether a unary call, or the clean-up after a cancelled one, is in progress."""
         return self.calls.has_unary or bool(self.background_tasks)
 
     def status_of_refusal(self, error: RaftKVError) -> Status:
@@ -63,8 +63,9 @@ class EtcdServer:
     def refusal(self, metadata: Mapping[str, str]) -> Status | None:
         """The error of a call that requires a leader (metadata `hasleader`) while this member has none; otherwise None.
 
-        A call that arrives during a failover waits for its end. The clients of a leader that has crashed arrive just
-        then, and Go's client gives up a watch after `no leader`. In etcd they find a member that has not noticed yet.
+        During a failover, a call waits instead of being refused. The clients of a crashed leader reconnect at just that
+        time, and Go's client gives up a watch after `no leader`. In etcd, they reach a member that has not noticed the
+        crash yet.
         """
         if requires_leader(metadata) and self.api.service.is_leaderless:
             return status_of(NotLeader())
@@ -81,7 +82,8 @@ class EtcdServer:
         without a store refuses them (replica/no_store.py).
         """
         if (refusal := self.api.service.refusal_without_store()) is not None:
-            # As in etcd, calls wait for a member that is just starting. A snapshot takes longer than they should wait.
+            # As in etcd, calls wait for a member that is just starting. They do not wait for a snapshot, which would
+            # take too long.
             is_starting = self.api.service.no_store in (NoStore.FOUNDING, NoStore.REPLAYING)
             loop = asyncio.get_running_loop()
             deadline = deadline or loop.time() + START_S_MAX
@@ -96,7 +98,7 @@ class EtcdServer:
 
 
 class Procedure(NamedTuple):
-    """A method of the etcd API that is not a single command. `gateway` lists its paths behind /v3."""
+    """A method of the etcd API that is not a single command. `gateway` lists its paths after /v3."""
 
     path: str
     gateway: tuple[str, ...]
@@ -124,8 +126,8 @@ def requires_leader(metadata: Mapping[str, str]) -> bool:
 def stream_status(error: RaftKVError, metadata: Mapping[str, str]) -> Status:
     """The status with which an error ends or refuses a stream.
 
-    Go's and Java's clients never reopen a watch that has ended with `no leader`. So only a call that requires a leader
-    gets that text, if a leader would help. All others get one after which these clients try again.
+    Go's and Java's clients never reopen a watch that has ended with `no leader`. So a call gets that text only if it
+    requires a leader and the error is retriable. Other calls get a timeout instead, after which these clients retry.
     """
     status = status_of(error)
     if status == status_of(NotLeader()) and not (requires_leader(metadata) and is_retriable(error)):

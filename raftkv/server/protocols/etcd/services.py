@@ -28,7 +28,10 @@ from raftkv.wire.etcd import reflection_pb2, reflection_v1alpha_pb2
 
 
 def _procedure(path: str, handler: Any, *gateway: str) -> Procedure:
-    """`handler`: an RpcHandler if the client streams, else a coroutine, or a generator if the server streams."""
+    """Describe one procedure.
+
+    `handler` is an RpcHandler if the client streams, a generator if only the server streams, and otherwise a coroutine.
+    """
     request, response, described = describe(path)
     if not described.client_streaming:
         handler = server_streaming(handler) if described.server_streaming else unary(handler)
@@ -71,7 +74,7 @@ _OPENED: Final = (
     ),
 )
 
-# LeaseKeepAlive is a Method, too. Its stream comes later here, and so takes its place.
+# LeaseKeepAlive is in both METHODS and _OPENED. The stream in _OPENED comes later, so it replaces the Method.
 PROCEDURES: Final[dict[str, Method | Procedure]] = {
     one.path: one for table in (METHODS, AUTH_METHODS, _OPENED) for one in table
 }

@@ -1,6 +1,6 @@
 """Watch: a stream for any number of watches.
 
-The RpcHandler of its call, and a sink of the watch hub (store/watch/delivery.py).
+WatchStream is the RpcHandler of its call, and a sink of the watch hub (store/watch/delivery.py).
 
 Watches start in the order of their requests, because clients expect the responses in that order. A live watch gets one
 response per revision; a watch that reads history gets many revisions in one. No revision is split over responses,
@@ -32,20 +32,24 @@ from raftkv.wire.identity import MEMBER
 from raftkv.wire.watching import check_watch
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
-PROGRESS_REQUESTS_MAX: Final = 128  # pending per stream; further ones get no response, as in etcd while it is behind
+# At most this many progress requests are pending per stream. Further ones get no response, as in etcd while it is
+# behind.
+PROGRESS_REQUESTS_MAX: Final = 128
 FRAGMENT_BYTES_MAX: Final = 2 * 1024 * 1024  # etcd's request limit plus the overhead that it allows
 ENCODING: Final = "etcd"  # key of the encoded events in Batch.encoded
-_EVENTS_TAG: Final = b"\x5a"  # field 11, with a length
+_EVENTS_TAG: Final = b"\x5a"  # The protobuf tag of WatchResponse.events: field 11, length-delimited.
 
 
 class Encoded(NamedTuple):
-    """An encoded batch. `responses`: complete except for the watch id, which is put in front of the bytes, as protobuf
-    allows; `revisions`: the single events, for responses that must be split.
+    """An encoded batch of events.
+
+    `responses` are complete except for the watch id. The encoded id is prepended to each, which protobuf allows.
+    `revisions` has the single events, for responses that must be split.
     """
 
     responses: list[bytes]
     revisions: list[tuple[Revision, list[bytes]]]
-    bytes_max: int  # the largest of the responses
+    bytes_max: int  # The size of the largest response.
 
 
 def encode_batch(batch: Batch, server: EtcdServer) -> Encoded:
@@ -81,22 +85,24 @@ def _response(server: EtcdServer, revision: Revision, events: list[bytes]) -> by
 
 @dataclass(slots=True, eq=False)
 class _Watch:
-    """One watch. `refusals`: the responses to a watch that cannot start, until it is their turn."""
+    """One watch. If it cannot start, `refusals` holds its responses until all earlier watches are answered."""
 
     tag: int
     request: rpc.WatchCreateRequest
     command: Command
-    fragment: bool  # as in the request, which is slower to read for each event
+    fragment: bool  # A copy of `request.fragment`, which would be slower to read for each event.
     watch_id: int = NO_WATCH
     prefix: bytes = b""  # the encoded id
-    fragments: list[bytes] = field(default_factory=list)  # of one response, of which more will follow
-    quiet: bool = True  # no event since the last progress response
+    # The fragments of one response, held back until its last fragment is ready.
+    fragments: list[bytes] = field(default_factory=list)
+    quiet: bool = True  # The watch has had no event since the last progress interval began.
     deadline_ms: Milliseconds = 0
     waits_for_leader: bool = False
     cancel_wanted: bool = False
     refusals: list[rpc.WatchResponse] | None = None
     watcher: Any = None
-    events: list[bytes] = field(default_factory=list)  # of `revision`, of which more events will follow
+    # The encoded events of `revision`, held back until the rest of that revision arrives.
+    events: list[bytes] = field(default_factory=list)
     event_bytes: int = 0
     revision: Revision = 0
 
@@ -112,13 +118,15 @@ class WatchStream:
         self._watching = server.api.service.watch_service
         self._watches: dict[int, _Watch] = {}  # by tag
         self._ids: dict[int, _Watch] = {}
-        self._compacted_ids: set[int] = set()  # ended by compaction; in use until the client cancels them, as in etcd
+        # These watches were ended by compaction. As in etcd, their ids stay in use until the client cancels them.
+        self._compacted_ids: set[int] = set()
         self._opening: deque[_Watch] = deque()
         self._next_tag = 0
         self._next_id = 0
         self._waits_for_leader = False
         self._progress_requests = 0
-        self._progress_is_asked = False  # further requests wait here, where they are counted
+        # The hub has a pending progress request. Further ones are only counted meanwhile.
+        self._progress_is_asked = False
         self._has_ended = False
         self._progress_timer: asyncio.TimerHandle | None = None
         server.api.on_stop.add(self._on_stop)
@@ -138,7 +146,7 @@ class WatchStream:
             self._request_progress()
 
     def on_half_close(self) -> None:
-        """Events continue."""
+        """Do nothing: the watches keep sending events."""
 
     def on_writable(self) -> None:
         self._server.api.service.run_queue.schedule()
@@ -181,7 +189,7 @@ class WatchStream:
             self._open(watch)
 
     def _check(self, watch: _Watch) -> None:
-        """Checks that need no store come before the watch gets an id, as in etcd."""
+        """Run the checks that need no store. As in etcd, they come before the watch gets an id."""
         if is_empty(watch.request):
             raise InvalidRequest("the range of the watch is empty")
         if watch.request.start_revision < 0:
@@ -191,7 +199,7 @@ class WatchStream:
             raise Overloaded("too many watches are starting on this stream")
 
     def _assign_id(self, watch: _Watch) -> None:
-        """The id that the client chose, or the smallest that was never used."""
+        """Give the watch the id that the client chose, or else the next unused one."""
         watch_id = watch.request.watch_id
         if not watch_id:
             while self._is_in_use(self._next_id):
@@ -251,7 +259,7 @@ class WatchStream:
             self._server.api.service.submit(Group(self, [0], [BARRIER], deadline_ms=watch.deadline_ms, caller=MEMBER))
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """A leader has answered, or there was none in time."""
+        """Handle the answer to the barrier of `_wait_for_leader`: open the waiting watches, or end the stream."""
         (answer,) = answers
         if self._server.api.service.leader_wait.keeps(group, answer, lambda group: None if self._has_ended else group):
             return
@@ -354,7 +362,10 @@ class WatchStream:
             self._send_events(watch, batch.live)
 
     def _send_events(self, watch: _Watch, live: bool, *, fragment: bool = False) -> None:
-        """Fragments are sent with the last one: Go's client drops what comes between the fragments of a response."""
+        """Turn the collected events into a response or a fragment.
+
+        All fragments of a response are sent together, because Go's client drops what arrives between them.
+        """
         revision = watch.revision if live else self._server.api.view.revision
         head = self._response(watch.watch_id, revision, fragment=fragment).SerializeToString()
         watch.fragments.append(b"".join((head, *watch.events)))

@@ -14,8 +14,8 @@ from raftkv.server.replica.service import Service
 from raftkv.wire.commands import Command
 from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 
-# (command, Authorization header, name in the client certificate or "", address of the client) -> the caller if the
-# request is allowed, otherwise the error.
+# The arguments are the command, the Authorization header, the name in the client certificate (or ""), and the client's
+# address. The result is the caller if the request is allowed, and otherwise the error.
 Authorizer: TypeAlias = Callable[[Command, str | None, str, str], Awaitable[Caller | RaftKVError]]
 
 

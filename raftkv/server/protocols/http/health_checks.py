@@ -61,7 +61,8 @@ READINESS: Final[Mapping[str, Check]] = {
     "linearizable_read": partial(_read, serializable=False),
     "ready": _ready,
 }
-# Run only by its own path: a learner of raftkv serves clients like any other member, so /readyz leaves the check out.
+# This check runs only under its own path. /readyz leaves it out, because a learner of raftkv serves clients like any
+# other member.
 ONLY_BY_NAME: Final[Mapping[str, Check]] = {"non_learner": _non_learner}
 
 
@@ -105,7 +106,8 @@ async def health(view: MemberStatusView, request: web.BaseRequest) -> web.Respon
         view.health_checks.unhealthy += 1
     else:
         view.health_checks.healthy += 1
-    # Byte for byte etcd's: strings instead of booleans, plain text, and a newline only after a failure.
+    # The response equals etcd's byte for byte: strings instead of booleans, plain text, and a newline only after a
+    # failure.
     text = _json({"health": "false" if reason else "true", "reason": reason})
     return web.Response(text=f"{text}\n", status=503) if reason else web.Response(text=text)
 

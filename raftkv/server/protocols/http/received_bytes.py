@@ -9,21 +9,22 @@ from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget
 
 
 class ReceivedBytes:
-    """The bytes of one connection."""
+    """Counts the received bytes of one connection in the budget that all connections share."""
 
     __slots__ = ("_budget", "_bytes_max", "bytes", "on_refused", "refusal")
 
     def __init__(self, budget: BufferBudget, bytes_max: Callable[[], int]) -> None:
-        """`bytes_max()`: of the largest request. More is never kept."""
+        """`bytes_max()` returns the size of the largest request. A connection never buffers more than that."""
         self._budget = budget
         self._bytes_max = bytes_max
         self.bytes = 0
         self.refusal: Overloaded | None = None
-        # Of a WebSocket. Other bodies seem to end: call `check_received` after that.
+        # Only a WebSocket sets this callback. For other requests a refusal looks like the end of the body, so their
+        # handlers call `check_received` after reading it.
         self.on_refused: Callable[[Overloaded], None] | None = None
 
     def add(self, size_bytes: int) -> bool:
-        """Returns False when the limit of all connections is exceeded, and this one has a part in it."""
+        """Count more bytes. Returns False if the budget is exceeded and this connection holds SMALL_BYTES or more."""
         added_bytes = min(size_bytes, self._bytes_max() - self.bytes)
         self.bytes += added_bytes
         return self._budget.add(added_bytes) or self.bytes < SMALL_BYTES
@@ -33,7 +34,7 @@ class ReceivedBytes:
         return self._budget.refusal()
 
     def release(self) -> None:
-        """Everything was used."""
+        """Stop counting the bytes received so far, because they were processed."""
         self._budget.add(-self.bytes)
         self.bytes = 0
 
@@ -49,14 +50,17 @@ def received_by(request: web.BaseRequest) -> ReceivedBytes | None:
 
 
 def check_received(request: web.BaseRequest) -> None:
-    """Raises Overloaded if the body seems to have ended because it was refused."""
+    """Raises Overloaded if the body ended only because the rest of it was refused."""
     received = received_by(request)
     if received is not None and received.refusal is not None:
         raise received.refusal
 
 
 def release_received(request: web.BaseRequest) -> None:
-    """A message of a stream was used. What another request has sent is released when it is answered."""
+    """Release the received bytes after a stream has processed a message.
+
+    The bytes of a request that is not a stream are released when it is answered.
+    """
     received = received_by(request)
     if received is not None:
         received.release()

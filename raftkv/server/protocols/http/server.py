@@ -47,12 +47,13 @@ logger = logging.getLogger("raftkv.daemon.http.server")
 
 ALLOWED_METHODS: Final = ("GET", "HEAD")
 KEEP_ALIVE_S: Final = 75.0
+# At shutdown, a connection stays open for this long after its last response (see `finish_requests`).
 NEXT_REQUEST_S: Final = 0.5
 FINISH_S_MAX: Final = 1.5
 FINISH_POLL_S: Final = 0.005
-LINGER_S: Final = 1.0  # the rest of a refused body is read for so long, then the connection is closed
+LINGER_S: Final = 1.0  # The rest of a refused body is read for this long before the connection is closed.
 HEAD_LINE_BYTES_MAX: Final = 8190
-HEAD_BYTES_MAX: Final = 1024 * KIB  # of all lines, as far as aiohttp accepts them
+HEAD_BYTES_MAX: Final = 1024 * KIB  # The size of the largest request head that aiohttp accepts, all lines together.
 
 
 CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
@@ -89,7 +90,7 @@ def build_http_server(
     """The factory of HTTP connections for server/protocols/client_port.py. Needs a running event loop.
 
     `gateway` serves /v3/...; None if a package that it needs is not installed. `console` serves the pages for browsers.
-    `budget` counts what clients have sent and nobody has used yet; `request_bytes_max()` is the largest body.
+    `budget` counts the received bytes that are not processed yet; `request_bytes_max()` is the largest body.
     """
     pages = _pages(metrics_text)
 
@@ -99,7 +100,8 @@ def build_http_server(
         try:
             no_store = view.refusal_without_store()
             if gateway is not None and gateway.serves(request):
-                answer = await gateway.handle(request)  # it refuses in etcd's format (EtcdServer.authenticate)
+                # Without a store, the gateway itself refuses, in etcd's format (EtcdServer.authenticate).
+                answer = await gateway.handle(request)
             elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
                 answer = _refusal(no_store, 503)
             elif no_store is None and console is not None and console.serves(request):
@@ -110,7 +112,7 @@ def build_http_server(
                 answer.force_close()  # the next request goes to another member
             return with_cors(request, answer)
         except ConnectionError:
-            return web.Response(status=CLIENT_CLOSED_REQUEST)  # cannot be sent any more
+            return web.Response(status=CLIENT_CLOSED_REQUEST)  # The client is gone and never gets this response.
         except Exception:
             # A bug in a page is no reason for the member to stop.
             logger.exception("cannot answer %s", request.path)
@@ -141,7 +143,7 @@ def build_http_server(
 
 
 def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes]) -> "HttpServer":
-    """Only health checks and metrics, for a port without TLS and login. Needs a running event loop."""
+    """A server with only health checks and metrics, for a port without TLS and login. Needs a running event loop."""
     pages = _pages(metrics_text)
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
@@ -156,7 +158,10 @@ def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes
 
 
 def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
-    """For a process that runs no member: it is live, and refuses everything else. Needs a running event loop."""
+    """The server of a process that runs no member. It passes /livez and refuses everything else.
+
+    Needs a running event loop.
+    """
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         check = request.path.split("/")[1:2]
@@ -166,7 +171,7 @@ def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
             return web.Response(text=f"[-]ready failed: {reason()}\n", status=503)
         if check == ["health"]:
             return _json({"health": "false", "reason": reason()}, 503)
-        if request.path.startswith(GATEWAY_PREFIXES):  # clients of etcd's gateway expect a number of gRPC
+        if request.path.startswith(GATEWAY_PREFIXES):  # Clients of etcd's gateway expect a numeric gRPC status.
             return _json({"error": reason(), "code": UNAVAILABLE, "message": reason()}, 503)
         return error_response(503, "unreachable", reason())
 
@@ -181,7 +186,8 @@ def _new_server(
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if isinstance(request.protocol, _Connection):
             request.protocol.used_at = math.inf
-        await asyncio.sleep(0)  # with Python 3.12 and newer, pipelined requests would not leave the event loop a turn
+        # Without this yield, pipelined requests would starve the event loop on Python 3.12 and newer.
+        await asyncio.sleep(0)
         received = received_by(request)
         try:
             answer = await answer_request(request)
@@ -219,7 +225,7 @@ def _wrong_method(request: web.BaseRequest, allowed: tuple[str, ...]) -> web.Res
 
 
 def _login_response(error: RaftKVError) -> web.Response:
-    """Forbidden for a known user, else 401, with which browsers ask for name and password."""
+    """The response to a failed authorization: 403 for a known user, else 401, which makes browsers ask for a login."""
     response = _refusal(error, 403 if isinstance(error, PermissionDenied) else 401)
     if response.status == 401:
         response.headers["WWW-Authenticate"] = 'Basic realm="raftkv", charset="UTF-8"'
@@ -259,7 +265,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
 
 
 async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    """The status as a table, for programs, and for browsers while the console has no store to show."""
+    """The status as an HTML table. Programs get it, and browsers too while this member has no store."""
     ready, reason = view.readiness()
     rows = "".join(
         f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
@@ -288,7 +294,7 @@ def _pages(metrics_text: Callable[[], bytes]) -> dict[str, Page]:
 PATHS: Final = tuple(_pages(lambda: b""))
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
-# What a member without a store answers, besides single health checks (replica/no_store.py). It refuses all other paths.
+# A member without a store serves only these paths and the single health checks (replica/no_store.py).
 WITHOUT_STORE: Final = (*OPEN_PATHS, "/", "/status")
 
 # Pages that need permission while authentication is enabled, each with the request whose permission it needs.
@@ -313,16 +319,19 @@ def _escape(value: Any) -> str:
 
 
 class _Connection(web.RequestHandler, BufferingConnection):
-    """aiohttp's handler, but malformed requests get a JSON error and no line in the log,
-    and what arrives is counted.
+    """aiohttp's connection handler, which here also counts the received bytes.
+
+    A malformed request gets a JSON error and is not logged.
     """
 
     received: ReceivedBytes
-    used_at = 0.0  # loop time of the last response; infinite during a request
+    used_at = 0.0  # The loop time of the last response. It is infinite during a request.
 
     def data_received(self, data: bytes) -> None:
+        # The connection was refused and is about to close, so further input is dropped.
         if self.received.refusal is not None:
             return
+        # If these bytes exceed the shared budget, the request is refused. Otherwise aiohttp parses them.
         if data and not self.received.add(len(data)):
             self.end_unfinished(self.received.excess())
             return
@@ -335,27 +344,31 @@ class _Connection(web.RequestHandler, BufferingConnection):
         return 0 if is_complete else self.received.bytes
 
     def end_unfinished(self, error: Overloaded) -> None:
-        """Read nothing more. The handler of the request answers with the error."""
+        """Refuse the incomplete request with `error`, and ignore further input."""
         received, request, transport = self.received, self._current_request, self.transport
         received.refusal = error
+        # A WebSocket ends its call with the error. A running handler sees the end of its body, and then the error in
+        # `check_received`. If no handler runs yet, the refusal is written here.
         if received.on_refused is not None:
             received.on_refused(error)
         elif request is not None:
             if not request.content.is_eof():
                 request.content.feed_eof()
-            self.close()  # after the answer
+            self.close()  # The connection closes after the response.
         elif transport is not None:
             transport.write(refusal_bytes(error))
             self.force_close()
-            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)  # its client may read nothing
+            # The client may never read the refusal, so the connection is aborted after a while.
+            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self.received.release()
         super().connection_lost(exc)
 
     def close(self) -> None:
-        """End the connection after its current request. aiohttp would leave it open without one, and never answer the
-        next.
+        """Close the connection after its current request, or at once if it is idle.
+
+        aiohttp would leave an idle connection open, and never answer its next request.
         """
         is_idle = self._waiter is not None and not self._waiter.done()
         super().close()
@@ -398,10 +411,10 @@ class HttpServer(web.Server):
         self._bytes_max = bytes_max
 
     async def finish_requests(self) -> None:
-        """Close all connections, each after its request, as far as these end soon.
+        """Close each connection after its current request. Waits at most FINISH_S_MAX.
 
-        A response can say that it is the last one, an idle connection cannot: what its client is just sending would be
-        lost. So a connection that was in use a moment ago stays open for one more request.
+        A response can announce that the connection closes. An idle connection has no way to do so, and a request that
+        is just being sent would be lost. So a recently used connection stays open for one more request.
         """
         loop = asyncio.get_running_loop()
         ends = loop.time() + FINISH_S_MAX

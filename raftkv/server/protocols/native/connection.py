@@ -80,9 +80,9 @@ def check_lease_request(command: Any, limits: Limits) -> None:
 
 
 def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequence[Any]]:
-    """Request ids, timeouts and commands.
+    """Split the messages into their request ids, timeouts and commands.
 
-    Empty if a message is not a request: check_request says what is wrong with it.
+    All three are empty if any message is malformed. check_request then reports the error.
     """
     try:
         request_ids, timeouts_ms, commands = zip(*messages, strict=True)
@@ -94,17 +94,20 @@ def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequenc
 
 
 HELLO_TIMEOUT_S: Final = 5.0  # a connection without HELLO would hold a file descriptor for nothing
-CLOSE_TIMEOUT_S = 1.0  # then a connection ends whose client does not read its last answers
-_DECODED_MAX: Final = 1024  # requests that are decoded at once: they take more memory than their bytes
-_SINGLES_PER_CHECK: Final = 16  # requests until it is checked whether the next ones have to wait
+CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
+# At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
+_DECODED_MAX: Final = 1024
+# After this many requests that were handled one by one, `_receive_all` checks whether the rest must wait.
+_SINGLES_PER_CHECK: Final = 16
+# A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
 _LARGE_READ_BYTES: Final = 32 * 1024
 
 WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
-"""What a member without a store takes after the HELLO (replica/no_store.py). It refuses all other operations."""
+"""The only operations that a member without a store accepts after the HELLO (replica/no_store.py)."""
 
 UNREADABLE: Final = (
     ValueError,
-    TypeError,  # a list as the key of a map
+    TypeError,  # msgpack raises this for a list as the key of a map.
     msgpack.exceptions.UnpackException,
     RecursionError,
     OverflowError,
@@ -114,7 +117,7 @@ _pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
 
 
 class RequestBuffers:
-    """Shared by the native connections of a member.
+    """The unpacker and the budgets that all native connections of a member share.
 
     An unpacker takes 45 KB, so connections use the same one in turn. It never keeps a part of a request.
     """
@@ -126,15 +129,15 @@ class RequestBuffers:
         turns: RequestTurns | None = None,
         answer_budget: AnswerBudget | None = None,
     ) -> None:
-        self._limits = limits  # of the spare unpacker
+        self._limits = limits  # The limits with which the spare unpacker was made.
         self.answer_budget = answer_budget or AnswerBudget()
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.turns = turns or RequestTurns()
         self.spare: msgpack.Unpacker | None = None
-        self.last_sender = 0  # id of the connection that was read last
+        self.last_sender = 0  # The `id()` of the connection that received data last.
 
     def take_unpacker(self, limits: Limits) -> msgpack.Unpacker:
-        """An unpacker without any data. Put it back as `spare` if it is in this state again."""
+        """An unpacker without any data. Put it back as `spare` only if it has consumed all its input."""
         unpacker, self.spare = self.spare, None
         if limits is not self._limits:
             unpacker, self._limits = None, limits
@@ -142,37 +145,41 @@ class RequestBuffers:
 
 
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
-    """One client connection, from the preface on. The ResponseSink of its groups."""
+    """One client connection, from the preface on. It is the ResponseSink of its groups."""
 
     def __init__(self, api: LocalApi, buffers: RequestBuffers | None = None) -> None:
         self._api = api
         self._service = api.service
-        limits = self._limits = api.service.limits_in_force.native  # smaller values than `api.limits` allows
+        # The native protocol allows smaller values than `api.limits` does.
+        limits = self._limits = api.service.limits_in_force.native
         self._key_bytes_max = limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
         self._buffers = buffers or RequestBuffers(limits)
-        self._part: RequestPart | None = None  # only while a request has arrived in part
-        self._waiting: bytearray | None = None  # received requests that wait for a turn, or until answers were sent
-        self._has_turn = False  # `_continue` will be called
-        self._held_bytes = 0  # of the two above, as counted in the budget
+        self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
+        # Deferred request bytes. They wait for this connection's turn, or until answers have made room.
+        self._waiting: bytearray | None = None
+        self._has_turn = False  # A call of `_continue` is scheduled.
+        self._held_bytes = 0  # The size of `_part` or `_waiting`, as counted in the budget.
         self._pack = _pack
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
         self._host = ""
         self._preface_left = len(PREFACE)
         self._has_greeted = False
-        self._timer: asyncio.TimerHandle | None = None  # for the HELLO, and later for the end of the connection
+        # The timer limits first the wait for the HELLO, and later the wait for the connection to close.
+        self._timer: asyncio.TimerHandle | None = None
         self._session: bytes | None = None
         self._ack_below = 0
         self._caller = ANONYMOUS
         self._address = ""
-        self._audited: dict[int, audit.OnAnswer] = {}  # by the `id` of a command in flight
-        self._counted_user: str | None = None  # whose share of connections it counts for
+        self._audited: dict[int, audit.OnAnswer] = {}  # The key is the `id()` of a command in flight.
+        self._counted_user: str | None = None  # The user whose connection limit this connection counts against.
         self._register = self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
-        self.takes_answers: bool | None = True  # as in ResponseSink
-        # Received by the current read of the socket, and not submitted yet.
+        # False while the client does not read; None once the connection is lost.
+        self.takes_answers: bool | None = True
+        # These groups collect the requests of the current read of the socket until they are submitted.
         self._writes = Group()
         self._reads = Group()
         self._serializable_reads = Group()
@@ -197,7 +204,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = None
         if self._watches is not None:
             self._watches.close()
-            self._watches = None  # they refer to this connection, and a member rarely collects cycles
+            self._watches = None  # This breaks a reference cycle, because the garbage collector rarely runs.
         if self._counted_user is not None:
             self._api.authenticator.count_connection(self._counted_user, None)
             self._counted_user = None
@@ -206,21 +213,33 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._release()
 
     def data_received(self, data: bytes) -> None:
+        """Carry out the requests in `data` now, or defer them. There are five routes, numbered below.
+
+        Routes 2 and 3 are the usual ones: a small read that begins with a new request.
+        """
+        # The client port has checked the preface already.
         if self._preface_left:
             skipped = min(self._preface_left, len(data))
             self._preface_left -= skipped
             data = data[skipped:]
         if self._waiting is not None:
+            # Route 1: earlier requests are deferred. The new bytes queue behind them, which keeps the order.
             self._waiting += data
             self._count_held(len(self._waiting))
             return
         buffers, run_queue = self._buffers, self._service.run_queue
+        # If this connection also had the previous read, it is probably the only active one.
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                # The turn comes when all connections were read, so that they share a batch.
+                # Route 2: other connections are active, or the replica's turn is already scheduled or cannot be run
+                # from here. The requests are only submitted. The turn runs after all ready connections were read, so
+                # their requests share a batch.
                 self._receive_requests(data)
                 return
+            # Route 3: the replica is idle, and no other connection is likely to add to the batch. The replica's turn
+            # runs right here, which saves an iteration of the event loop. Setting `is_awake` keeps the submitted
+            # requests from scheduling a second turn.
             run_queue.is_awake = True
             try:
                 self._receive_requests(data)
@@ -228,9 +247,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 run_queue.turn()
             return
         if self._part is None and buffers.turns.is_over and buffers.budget.has_room(len(data)):
+            # Route 4: the read is large, and this iteration's time slice is used up. The bytes are deferred, and
+            # reading pauses until `_continue` has carried them out.
             self._wait(data)
             self._update_reading()
             return
+        # Route 5: the read continues an incomplete request, or it is large and route 4 did not defer it. It is carried
+        # out now, and its time counts against the slice that all connections share.
         began_s = perf_counter()
         if self._part is not None:
             data = self._complete_part(self._part, data)
@@ -239,7 +262,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         buffers.turns.use(began_s)
 
     def _complete_part(self, part: RequestPart, data: bytes) -> bytes:
-        """Add what has arrived. Carries out the request if it is complete, and returns what follows it."""
+        """Add `data` to the incomplete request. If that completes it, carry it out and return the bytes after it."""
         size_bytes = len(part.data)
         try:
             if not part.add(data):
@@ -276,11 +299,16 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                         messages.append(message)
                         end = unpacker.tell()
                 finally:
-                    received = self._receive_all(messages)  # also those before a malformed frame
+                    # The requests before a malformed frame are carried out, too.
+                    received = self._receive_all(messages)
+                # The time slice is used up or the connection is full. The rest is deferred as bytes, which take less
+                # memory than decoded requests.
                 if received < len(messages):
                     rest = data[decoded_from - begin :]
                     self._wait(rest[end_of_requests(rest, received, self._limits) :])
                     break
+                # All complete requests were taken. Leftover bytes are the start of an incomplete request. The unpacker
+                # can be reused only if there are none.
                 if len(messages) < _DECODED_MAX:
                     if end - begin < len(data):
                         part = self._part = RequestPart(self._limits)
@@ -303,7 +331,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
 
     def _explain(self, data: bytes | bytearray, error: Exception) -> RaftKVError:
-        """Why a frame cannot be decoded. msgpack does not name our limits."""
+        """The error for a frame that cannot be decoded. Unlike msgpack's error, it names a limit that was exceeded."""
         try:
             RequestPart(self._limits).add(data)
         except RequestTooLarge as too_large:
@@ -313,12 +341,12 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}")
 
     def _wait(self, data: bytes | bytearray) -> None:
-        """Keep these requests until `_continue`. `_update_reading` asks for a turn once answers are taken."""
+        """Defer these requests until `_continue`. `_update_reading` asks for a turn once the connection is not full."""
         self._waiting = bytearray(data)
         self._count_held(len(data))
 
     def _continue(self) -> None:
-        """It is this connection's turn."""
+        """Carry out the deferred requests, now that this connection has its turn."""
         self._has_turn = False
         if self._waiting is None or self._transport is None or self._transport.is_closing() or self._is_full():
             return
@@ -350,11 +378,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # All messages of one read of the socket.
 
     def _receive_all(self, messages: list[Any]) -> int:
-        """Take runs of plain puts and plain gets at once, and other messages one by one.
+        """Take each run of plain puts or plain gets in one step, and other messages one by one.
 
-        Returns the number of messages that were taken. Others have to wait, because these took long or want much.
+        Returns the number of messages taken. The rest must wait, because the time slice is used up or the connection is
+        full.
         """
         count, start = len(messages), 0
+        # So few messages gain nothing from runs. And only `_receive` checks whether this member has a store.
         if count <= 2 or self._service.may_lack_store:
             for message in messages:
                 self._receive(message)
@@ -430,6 +460,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._answer_now(request_id, failure(refusal))
 
     def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        # A plain put is certainly valid and is never audited, so it skips both steps.
         if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):
             try:
                 validate(command, self._limits)
@@ -529,7 +560,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                     self._answer_now(request_id, failure(refusal))
                     return
                 self._counted_user = found.user
-            self._submit()  # requests before the login keep the previous user
+            self._submit()  # Requests that arrived before the login still run as the previous user.
             self._caller = at_address(found, self._address)
             self._answer_now(request_id, [OK, found.auth_revision])
 
@@ -539,7 +570,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
             raise ProtocolError("ACK needs a sequence and the register flag")
         if self._writes.commands:
-            self._submit_writes()  # writes before the ACK keep the previous values
+            self._submit_writes()  # Writes before the ACK are submitted with the previous `ack_below` and `register`.
         self._ack_below = command[1]
         self._register = command[2]
 
@@ -632,7 +663,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:
-        """Count a group that has been gathered, and add what all of its requests share."""
+        """Count the group's requests as in flight, and set its deadline, caller and sink."""
         self._in_flight += len(group.commands)
         group.deadline_ms = self._service.deadline(group.timeout_ms)
         group.caller = self._caller
@@ -658,7 +689,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._transport is None:
             return
         if type(answer) is WaitAnswer:
-            # It may have megabytes and go to a thousand ranks: it is encoded once, and never copied.
+            # The same answer may have megabytes and go to a thousand waiting clients. So it is encoded once and never
+            # copied.
             answer.encoded = answer.encoded or self._pack(answer)
             self._transport.writelines((b"\x92" + self._pack(request_id), answer.encoded))
         else:
@@ -668,11 +700,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._transport is None or self._transport.is_closing():
             return
         limits = self._limits
-        must_pause = (  # as _is_full, without a call
+        must_pause = (  # This is `_is_full`, inlined to save a call.
             not self.takes_answers
             or self._in_flight > limits.connection_in_flight_requests_max
             or self._in_flight_bytes > limits.connection_in_flight_bytes_max
         )
+        # Deferred requests are carried out before the socket is read again. A full connection asks for its turn only
+        # after answers have made room.
         if self._waiting is not None:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -686,7 +720,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._transport.resume_reading()
 
     def _is_full(self) -> bool:
-        """Whether the client must get, or read, answers before more requests are carried out."""
+        """Whether further requests must wait, because too many are in flight or the client reads no answers."""
         limits = self._limits
         return (
             not self.takes_answers
@@ -720,6 +754,6 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _close(self) -> None:
         transport = self._transport
         if transport is not None and not transport.is_closing():
-            transport.close()  # once everything was sent
+            transport.close()  # The transport first sends its buffered output.
             self._cancel_timer()
             self._timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, transport.abort)

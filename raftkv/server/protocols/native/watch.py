@@ -146,7 +146,8 @@ class NativeWatches:
         packed = batch.encoded.get(ENCODING)
         if packed is None:
             packed = batch.encoded[ENCODING] = _pack([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])
-        transport.write(b"\x92" + _pack(tag) + packed)  # an array of two: the id and the shared part
+        # 0x92 starts a msgpack array of two: the id and the shared part.
+        transport.write(b"\x92" + _pack(tag) + packed)
 
     def on_progress(self, tag: int, revision: Revision) -> None:
         self._answer(tag, [OK, WATCH_EVENTS, revision, False, []])

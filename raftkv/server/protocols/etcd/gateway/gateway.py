@@ -32,10 +32,10 @@ Answer: TypeAlias = Message | LongRange | Status
 
 
 class Gateway:
-    """Serves the JSON calls of all HTTP connections of one member. The ResponseWriter of its batcher."""
+    """Serves the JSON calls of all HTTP connections of one member. It is the ResponseWriter of its batcher."""
 
     def __init__(self, server: EtcdServer, table: Mapping[str, Method | Procedure]) -> None:
-        """`table`: methods by their path behind /v3."""
+        """`table` has the methods by their path after /v3."""
         self.server = server
         self._table = table
         self._batcher = CommandBatcher(server, self, encode_part=range_part)
@@ -162,7 +162,7 @@ class Gateway:
             answered.set_result(answer)
 
     def on_batch_end(self) -> None:
-        """Every HTTP connection writes its own response."""
+        """Do nothing, because every HTTP connection writes its own response."""
 
 
 class _UnaryCall:

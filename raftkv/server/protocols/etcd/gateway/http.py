@@ -22,9 +22,9 @@ from raftkv.wire.etcd.statuses import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, Stat
 from raftkv.wire.http2.grpc import read_timeout_ms
 from raftkv.wire.identity import Caller, at_address
 
-BODY_TIMEOUT_S: Final = 30.0  # a request body must be complete by then
+BODY_TIMEOUT_S: Final = 30.0  # A request body must arrive completely within this time.
 JSON_HEADERS: Final = {"Content-Type": "application/json", "Grpc-Metadata-Content-Type": "application/grpc"}
-NOT_STARTED: Final = (BadJson, RpcError, RaftKVError, TimeoutError)  # what keeps a call from starting
+NOT_STARTED: Final = (BadJson, RpcError, RaftKVError, TimeoutError)  # These errors keep a call from starting.
 _METADATA_PREFIX: Final = "grpc-metadata-"
 
 # HTTP status by gRPC status; 500 for all others.
@@ -51,7 +51,7 @@ def http_status(status: Status) -> int:
 
 
 def error_response(status: Status) -> web.Response:
-    """For a call that failed before any part of its response was sent."""
+    """The response to a call that failed before any part of its response was sent."""
     text = write_string(status.text)
     return web.Response(
         body=f'{{"error":{text},"code":{status.number},"message":{text}}}'.encode(),
@@ -61,15 +61,15 @@ def error_response(status: Status) -> web.Response:
 
 
 def refusal_status(error: RaftKVError) -> Status:
-    """For a request that was not read.
+    """The gRPC status for a request that was refused before its body was read.
 
-    The gateway of etcd has no limit for many of them, so the text is ours and names it.
+    etcd's gateway lacks many of raftkv's limits. So an overload keeps raftkv's message, which names the limit.
     """
     return Status(RESOURCE_EXHAUSTED, error.message) if isinstance(error, Overloaded) else status_of(error)
 
 
 def refusal_response(error: Exception) -> web.Response:
-    """For one of NOT_STARTED."""
+    """The response for one of the errors in NOT_STARTED."""
     if isinstance(error, TimeoutError):
         return plain_response(408, "Request Timeout")
     if isinstance(error, RaftKVError):
@@ -151,7 +151,7 @@ async def read_request(request: web.BaseRequest, request_type: type[Message], li
     limit = body_bytes_max(limits)
     if (request.content_length or 0) > limit:
         raise too_large(request.content_length or 0, limits)
-    if request.content.is_eof():  # already received, so no larger than one read of the socket
+    if request.content.is_eof():  # The body has already arrived, so it is no larger than one read of the socket.
         body = request.content.read_nowait()
     else:
         await expect_body(request)

@@ -1,6 +1,4 @@
-"""The body of a large HTTP response: handed to the connection in pieces, each once its client has read
-the one before.
-"""
+"""The body of a large HTTP response. It is written in pieces, each after the client has read the previous one."""
 
 from collections import deque
 from typing import Final, Sequence
@@ -16,7 +14,7 @@ PIECE_BYTES: Final = 256 * KIB
 
 
 class LargeBody(Payload, AnswerHolder):
-    """Its parts are released one by one. The client gets them joined."""
+    """Sends its parts as one body, and frees each part after it was written."""
 
     def __init__(self, parts: Sequence[bytes], request: web.BaseRequest, budget: AnswerBudget) -> None:
         super().__init__(None, content_type="application/json")

@@ -28,7 +28,7 @@ from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, S
 from raftkv.wire.identity import Caller
 
 BEARER: Final = "Bearer"
-MESSAGES_PER_TURN: Final = 32  # of one client in one turn of the event loop
+MESSAGES_PER_TURN: Final = 32  # After this many messages of one client, other tasks get a turn of the event loop.
 CLOSE_TIMEOUT_S: Final = 1.0
 
 

@@ -69,9 +69,12 @@ if TYPE_CHECKING:
     from raftkv.server.protocols.etcd.grpc.server import GrpcServer
 
 
-CLOSE_TIMEOUT_S: Final = 1.0  # then a refused connection ends whose client does not read its last answers
-# The calls of one read take longer than requests of the native protocol, and gain more by being batched.
+# A closing connection is aborted after this time if its client does not read the last responses.
+CLOSE_TIMEOUT_S: Final = 1.0
+# A gRPC connection gets this many time slices per turn. Its calls take longer than native requests, and gain more from
+# being batched.
 SLICES: Final = 4
+# A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
 LARGE_READ_BYTES: Final = 32 * 1024
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
@@ -123,7 +126,7 @@ class PendingAuthCall:
     def __init__(self, routed: RoutedRequest, counts: MethodCounts) -> None:
         self.routed = routed
         self.counts = counts
-        self.data = bytearray()  # received meanwhile
+        self.data = bytearray()  # The request bytes that arrived during authentication.
 
     @property
     def waiting_bytes(self) -> int:
@@ -138,9 +141,9 @@ class CommandCall:
     counts: MethodCounts
     timeout_ms: Milliseconds
     is_gzip: bool
-    caller: Caller | None = None  # not authenticated yet
-    reader: MessageReader | None = None  # only for a message that arrives in several parts
-    request: Any = None  # complete, and waits for authentication
+    caller: Caller | None = None  # It is None until the caller is authenticated.
+    reader: MessageReader | None = None  # It is set only if the message is not one plain DATA frame.
+    request: Any = None  # The decoded request, while it waits for authentication.
     held_bytes: int = 0
     is_submitted: bool = False
 
@@ -283,7 +286,7 @@ class ProcedureCall:
 
 
 def undecoded_status(error: Exception, procedure: Method | Procedure) -> Status:
-    """For a message with too many items, or that cannot be decoded; then the text is grpc-go's."""
+    """The status for a message that has too many items or cannot be decoded. The latter gets grpc-go's text."""
     if isinstance(error, RaftKVError):
         return status_of(error)
     what = "failed to unmarshal the received message" if is_stream(procedure) else "error unmarshalling request:"
@@ -291,7 +294,7 @@ def undecoded_status(error: Exception, procedure: Method | Procedure) -> Status:
 
 
 def truncated_message_status(procedure: Method | Procedure) -> Status:
-    """For a body that ends within a message. Where grpc-go expects a single message, it reports this as Unknown."""
+    """The status for a body that ends within a message. As in grpc-go, it is Unknown for a unary call."""
     return Status(INTERNAL if is_stream(procedure) else UNKNOWN, "unexpected EOF")
 
 
@@ -303,7 +306,7 @@ def is_stream(procedure: Method | Procedure) -> bool:
 class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     """One connection, from its HTTP/2 preface on.
 
-    Also the Listener of its HTTP/2 streams and the ResponseWriter of its batcher.
+    It is also the Listener of its HTTP/2 streams and the ResponseWriter of its batcher.
     """
 
     def __init__(self, grpc_server: "GrpcServer") -> None:
@@ -319,9 +322,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         )
         self._inflate_budget = grpc_server.inflate_budget
         self._turns = grpc_server.turns
-        self._slice_ends_s = 0.0  # then the rest of what was received waits for a later turn of the event loop
-        self._has_turn = False  # `_continue` will be called
-        self._waiting_bytes = 0  # of frames, as counted in the budget
+        self._slice_ends_s = 0.0  # After this time, the remaining frames wait for a later turn of the event loop.
+        self._has_turn = False  # A call of `_continue` is scheduled.
+        self._waiting_bytes = 0  # The bytes of unprocessed frames that are counted in the budget.
         self.http2: Connection[RoutedRequest] = Connection(
             self,
             self._route,
@@ -329,15 +332,15 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             ping_interval_ms_min=grpc_server.keepalive.interval_ms_min,
         )
         self._sender = self.http2.sender
-        self._certificate_name = ""  # name in the client's certificate; "": none
+        self._certificate_name = ""  # The name in the client's certificate; "" if it has none.
         self._address = ""
-        self._caller = ANONYMOUS  # of the last call, with the address
+        self._caller = ANONYMOUS  # The caller of the last call, with the client's address. It is kept for reuse.
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
-        self._is_receiving = False  # output is written at the end of the current read of the socket
+        self._is_receiving = False  # While this is true, output is left to the write at the end of `_receive`.
         self._flush_handle: asyncio.Handle | None = None
         self._transport_takes = True
-        self._long_answers: dict[int, deque[bytes]] = {}  # by stream, the parts that are not handed to it yet
+        self._long_answers: dict[int, deque[bytes]] = {}  # The unsent parts of long answers, by stream id.
         self._reading_paused = False
         self._keepalive: KeepaliveMonitor | None = None
         self._close_timer: asyncio.TimerHandle | None = None
@@ -367,10 +370,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._grpc_server.remove(self)
         if self._keepalive is not None:
             self._keepalive.stop()
-            self._keepalive = None  # it refers to this connection, and a member rarely collects cycles
+            self._keepalive = None  # This breaks a reference cycle, because the garbage collector rarely runs.
         if self._close_timer is not None:
             self._close_timer.cancel()
-        self._is_receiving = True  # schedules no more writes
+        self._is_receiving = True  # This keeps `schedule_flush` from scheduling further writes.
         self._buffer_budget.add(-self._waiting_bytes)
         self._waiting_bytes = 0
         self.http2.connection_lost()
@@ -378,25 +381,29 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def data_received(self, data: bytes) -> None:
         limits = self.server.api.limits
+        # The limits of the cluster can change while the connection is open.
         if limits is not self._limits:
             self._limits, self._message_bytes_max = limits, message_bytes_max(limits)
         now = self.loop.time()
         if self._keepalive is not None:
             self._keepalive.received_at = now
         self._counts.received_bytes += len(data)
+        # A large read is deferred if this turn's time slice is used up and the budget has room to keep it. The
+        # suspended HTTP/2 layer then only buffers the data, and `_continue` processes it in a later turn. Every other
+        # read is processed now.
         if len(data) >= LARGE_READ_BYTES and self._turns.is_over and self._buffer_budget.has_room(len(data)):
             self.http2.suspend()
         self._receive(data, int(now * 1000))
 
     def _continue(self) -> None:
-        """It is this connection's turn."""
+        """Process the deferred frames, now that this connection has its turn."""
         self._has_turn = False
         if self._transport is None or self._transport.is_closing() or self._is_full():
             return
         self._receive(None, int(self.loop.time() * 1000))
 
     def _receive(self, data: bytes | None, now_ms: Milliseconds) -> None:
-        """Process `data`, or what was kept (None)."""
+        """Process `data`, or the deferred frames if `data` is None. Then submit the commands and write the output."""
         began_s = perf_counter()
         self._slice_ends_s = began_s + SLICES * self._turns.slice_s
         self._is_receiving = True
@@ -411,11 +418,16 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self.http2.has_failed:
             self._close()
         self._update_reading()
+        # Only deferred and large reads count against the shared time slice.
         if data is None or len(data) >= LARGE_READ_BYTES:
             self._turns.use(began_s)
 
     def _count_waiting(self) -> None:
-        """Count incomplete frames. Each read may end in one, so none is refused here: see `end_unfinished`."""
+        """Count the bytes of unprocessed frames in the budget.
+
+        Any read may end within a frame, so nothing is refused here. The client port ends connections that stall,
+        through `end_unfinished`.
+        """
         waiting_bytes = self.http2.waiting_bytes
         if waiting_bytes != self._waiting_bytes:
             self._buffer_budget.add(waiting_bytes - self._waiting_bytes)
@@ -424,7 +436,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _close(self) -> None:
         transport = self._transport
         if transport is not None and not transport.is_closing():
-            transport.close()  # once everything was sent
+            transport.close()  # The transport first sends its buffered output.
             self._close_timer = self.loop.call_later(CLOSE_TIMEOUT_S, transport.abort)
 
     def pause_writing(self) -> None:
@@ -441,7 +453,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # Reading and writing the socket.
 
     def schedule_flush(self) -> None:
-        """Write soon what was sent outside of a read of the socket."""
+        """Schedule a write of the queued frames, unless `_receive` is running and will write them."""
         if not self._is_receiving and self._flush_handle is None:
             self._flush_handle = self.loop.call_soon(self._on_flush)
 
@@ -464,9 +476,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     @property
     def takes_answers(self) -> bool:
-        """False while responses would only queue up, in the transport or for lack of the
-        client's flow-control window.
-        """
+        """False while responses would only queue up, because the transport or the flow-control window is full."""
         return (
             self._transport_takes and self._sender.queued_bytes <= self._limits.connection_write_buffer_bytes_max
         ) or self._transport is None
@@ -476,6 +486,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if transport is None or transport.is_closing():
             return
         must_pause = self._is_full()
+        # Deferred frames are processed before the socket is read again. A full connection asks for its turn only after
+        # responses have made room.
         if self.http2.is_suspended:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -489,7 +501,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 transport.resume_reading()
 
     def _is_full(self) -> bool:
-        """Whether the client must get, or read, responses before more of its requests are received."""
+        """Whether reading must pause, because too many requests are in flight or the client reads no responses."""
         batcher, limits = self._batcher, self._limits
         # While responses wait for the client's window, reading must go on: the window updates arrive that way.
         waits_for_window = self._sender.queued_bytes > limits.connection_write_buffer_bytes_max
@@ -512,6 +524,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return RoutedRequest(head, procedure, self._counts.of(head.path) if procedure else None, failure)
 
     def on_request(self, stream: Stream, routed: RoutedRequest) -> None:
+        # The time slice is used up. This request still starts, and the following frames wait for a later turn.
         if perf_counter() > self._slice_ends_s:
             self.http2.suspend()
         procedure, counts = routed.procedure, routed.counts
@@ -550,7 +563,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._batcher.in_flight > 2 * self._limits.connection_in_flight_requests_max:
             return _TOO_MANY
         if self._sender.queued_bytes > 2 * self._limits.connection_write_buffer_bytes_max:
-            return _TOO_MANY  # the client makes no room for the responses that it already has
+            return _TOO_MANY  # The client does not open its flow-control window for the queued responses.
         return self.server.refusal(routed.head.metadata) if routed.wants_leader else None
 
     def _on_authenticated(
@@ -595,6 +608,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def on_data(self, stream: Stream, data: bytes) -> None:
         call = stream.context
+        # A command is submitted once its message is complete. An open procedure gets each message as it arrives. A
+        # procedure that waits for authentication only buffers the bytes. Data of a refused call is dropped.
         if type(call) is CommandCall:
             self._receive_command(stream, call, data)
         elif type(call) is ProcedureCall:
@@ -614,7 +629,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _receive_command(self, stream: Stream, call: CommandCall, data: bytes) -> None:
         reader = call.reader
         if reader is None:
-            # Nearly always one frame holds exactly the message.
+            # Nearly always, one frame holds exactly one uncompressed message. That case needs no MessageReader.
             if (
                 stream.end_stream_received
                 and data[:1] == b"\0"
@@ -644,6 +659,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if call.caller is not None:
             self._batcher.submit(stream.id, call.method, request, call.caller, call.timeout_ms)
             return
+        # The caller is not authenticated yet, so `_on_authenticated` submits the request.
         call.request, call.held_bytes = request, len(message)
         if not self._buffer_budget.add(call.held_bytes):
             self._end_call(stream, call, self._too_much_waits())
@@ -685,7 +701,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._refuse(stream, call.counts.handled, status)
 
     def _refuse(self, stream: Stream, handled: list[int], status: Status) -> None:
-        """End a call that has had no response with a failure."""
+        """Fail a call to which no response was sent yet."""
         stream.context = None
         handled[status.number] += 1
         self.http2.end(stream, trailers_only(Failure(*status)))
@@ -797,11 +813,14 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     @property
     def unfinished_bytes(self) -> int:
-        """Of frames and messages, and of the few calls that wait for their login."""
+        """The bytes of incomplete frames and messages, and of the few calls that wait for authentication.
+
+        It is 0 while reading is paused, because the client is not the cause of the delay then.
+        """
         return 0 if self._reading_paused else self._buffer_budget.bytes
 
     def end_unfinished(self, error: Overloaded) -> None:
-        """End the connection. Most clients open another one at once, and repeat what they may."""
+        """End the connection. Most clients open another one at once, and repeat the calls that are safe to retry."""
         self.http2.fail(frames.ENHANCE_YOUR_CALM, error.message)
         self._count_waiting()
         self._write()
@@ -821,7 +840,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         """Ask the client to open new calls on another connection. Calls that are already on their way are served.
 
         Watches end at once. If the process were killed after the announcement, Go's client would see an error of the
-        kind `Unknown` on them, and give them up for good.
+        kind `Unknown` on them, and never reopen them.
         """
         self.http2.announce_shutdown()
         for stream in list(self.http2.streams.values()):

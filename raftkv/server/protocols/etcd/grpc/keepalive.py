@@ -14,9 +14,9 @@ SETTINGS_TIMEOUT_S: Final = 10.0
 class KeepaliveParams(NamedTuple):
     """The settings grpc_keepalive_...; the defaults are etcd's."""
 
-    interval_ms: Milliseconds = 7_200_000  # a ping is sent after so long without input
-    timeout_ms: Milliseconds = 20_000  # the connection is closed if nothing arrives for so long after the ping
-    interval_ms_min: Milliseconds = 5_000  # minimum between pings of an otherwise idle client
+    interval_ms: Milliseconds = 7_200_000  # A ping is sent after this time without input.
+    timeout_ms: Milliseconds = 20_000  # The connection is closed if nothing arrives within this time after the ping.
+    interval_ms_min: Milliseconds = 5_000  # An otherwise idle client must leave at least this time between its pings.
 
 
 class KeepaliveMonitor:

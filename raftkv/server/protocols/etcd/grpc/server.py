@@ -1,6 +1,4 @@
-"""All gRPC connections of a member: the factory for the client port, the shutdown, and the checks that concern them
-all.
-"""
+"""All gRPC connections of a member: their factory for the client port, their shutdown, and periodic checks."""
 
 import asyncio
 from typing import Final
@@ -14,9 +12,9 @@ from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.http2.flood_guard import TokenBucket
 
 CHECK_INTERVAL_S: Final = 0.5
-GOAWAY_GRACE_S: Final = 0.1  # one round trip, so that clients read the announcement before new calls are refused
+GOAWAY_GRACE_S: Final = 0.1  # This allows one round trip, so that clients read the GOAWAY before new calls are refused.
 
-FINISH_S_MAX: Final = 1.0  # a call that takes longer gets the error that this member has stopped
+FINISH_S_MAX: Final = 1.0  # At shutdown, a call that takes longer fails with the error that this member has stopped.
 FINISH_POLL_S: Final = 0.005
 
 
@@ -31,23 +29,23 @@ class GrpcServer:
         buffer_budget: BufferBudget | None = None,
         turns: RequestTurns | None = None,
     ) -> None:
-        """`leader_wait_ms`: after so long without a leader, calls that require one end. etcd waits three election
-        timeouts.
+        """Calls that require a leader end after `leader_wait_ms` without one. etcd waits three election timeouts.
 
-        `buffer_budget` and `turns`: of all connections of the member, if other protocols share them.
+        Pass `buffer_budget` and `turns` to share them with the connections of other protocols.
         """
         self.server = server
         self.keepalive = keepalive
         per_second = server.api.limits.gzip_bytes_per_second_max
         self.buffer_budget = buffer_budget or BufferBudget(server.api.limits.http2_partial_bytes_total_max)
-        # Of decompressed bytes. The burst is small: a compressed message of 2 KB can block the event loop for 5 ms.
+        # This limits the rate of decompressed bytes. The burst is small: a compressed message of 2 KB can block the
+        # event loop for 5 ms.
         self.inflate_budget = TokenBucket(per_second // 4, per_second)
         self.turns = turns or RequestTurns()
         self._leader_wait_s = leader_wait_ms / 1000
         self._connections: set[GrpcConnection] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._leaderless_since: float | None = None
-        self._is_over = False  # the limit of streams on all connections
+        self._is_over = False  # All connections together have more streams than http2_streams_total_max.
         self._is_closing = False
 
     def __call__(self) -> GrpcConnection:
@@ -88,7 +86,7 @@ class GrpcServer:
             connection.refuse_new()
 
     async def finish_calls(self) -> None:
-        """After `begin_shutdown`: wait until the calls with one response have it."""
+        """Wait up to FINISH_S_MAX until all unary calls are answered. Call it after `begin_shutdown`."""
         loop = asyncio.get_running_loop()
         ends = loop.time() + FINISH_S_MAX
         while self.server.has_calls and loop.time() < ends:

@@ -1,5 +1,6 @@
-"""Reads the JSON of etcd's gateway into request messages, by the rules of the Go library in etcd 3.5. protobuf's own
-parser differs.
+"""Reads the JSON of etcd's gateway into request messages.
+
+It follows the rules of the Go library in etcd 3.5, which differ from those of protobuf's own parser.
 
 Fields have their name in the .proto file or its camel case; unknown fields are ignored, and null counts as absent.
 64-bit integers are numbers or strings, bytes are base64 with padding, enums are names or numbers. Of two members of a
@@ -50,7 +51,7 @@ def read_message(body: bytes, message: Message) -> None:
 
 
 class _Field(NamedTuple):
-    """`order`: fields are set in this order, so that the later one of two spellings counts."""
+    """One spelling of a field. Fields are set sorted by `order`, so camel case wins if both spellings occur."""
 
     order: tuple[int, bool]
     name: str
@@ -184,7 +185,8 @@ def _read_bytes(value: Any) -> bytes:
             raise ValueError("wrong padding")
         return binascii.a2b_base64(value, strict_mode=True)
     except ValueError:
-        # The place is Go's for what it refuses most often, a cut end: where the last group begins.
+        # The offset is the start of the last base64 group. Go reports the same for truncated data, the most frequent
+        # error.
         raise BadJson(f"illegal base64 data at input byte {max(0, len(value) - 1) // 4 * 4}") from None
 
 
@@ -204,7 +206,7 @@ def _mismatch(value: Any, wanted: str) -> NoReturn:
 
 
 class MessageStream:
-    """Objects that follow each other in one body, cut out as they come."""
+    """Splits a request body into its consecutive JSON objects while it arrives."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -248,7 +250,7 @@ class MessageStream:
             at = match.end()
             sign = match[0]
             if sign == b"\\":
-                at += 1  # may be beyond the received data
+                at += 1  # This skips the escaped character, which may not have arrived yet.
             elif sign == b'"':
                 self._in_string = not self._in_string
             elif sign in b"{[":

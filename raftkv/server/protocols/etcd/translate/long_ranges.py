@@ -22,7 +22,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
-KEYS_PER_TURN: Final = 500  # one or two milliseconds
+KEYS_PER_TURN: Final = 500  # Encoding this many keys takes one or two milliseconds.
 
 EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-values of an answer
 

@@ -1,5 +1,4 @@
-"""The methods of etcd's API that are a single command: their paths in gRPC and in the JSON gateway, and their
-translations.
+"""The methods of etcd's API that are a single command, with their gRPC paths, gateway paths and translations.
 
 LeaseKeepAlive is a stream of such calls. Watch is not here, because its responses do not answer a command
 (watching.py).
@@ -17,7 +16,7 @@ from raftkv.wire.etcd.pool import POOL
 
 
 class Method(NamedTuple):
-    """One method. `command` and `response` translate it; `gateway` lists its paths behind /v3.
+    """One method. `command` and `response` translate it; `gateway` lists its paths after /v3.
 
     `encoded`: a faster encoder for the response; it returns None for answers that it does not support.
     """
@@ -38,7 +37,10 @@ def describe(path: str) -> tuple[Any, Any, Any]:
 
 
 def method(name: str, gateway: str, command: Any, response: Any = None, encoded: Any = None) -> Method:
-    """`name`: such as KV/Put. `gateway`: its paths, separated by spaces. `response` None: it has only a header."""
+    """Describe one method, with a `name` such as KV/Put.
+
+    `gateway` has its gateway paths, separated by spaces. If `response` is None, the response has only a header.
+    """
     path = f"/etcdserverpb.{name}"
     request_type, response_type, _ = describe(path)
 

@@ -50,7 +50,7 @@ class QueueEntry(NamedTuple):
     revision: int
     value: bytes
     is_first: bool
-    store_revision: int  # when `is_first` was read
+    store_revision: int  # The store's revision at which `is_first` was read.
 
 
 def enter_command(name: bytes, lease: int, value: bytes) -> Command:

@@ -1,7 +1,7 @@
-"""gRPC's server reflection: describes the services of this port, so that tools like grpcurl need no .proto files. etcd
-has none.
+"""gRPC's server reflection: describes the services of this port, so that tools like grpcurl need no .proto files.
 
-The versions v1 and v1alpha have the same messages in different modules; the caller passes the module.
+etcd has no reflection. The versions v1 and v1alpha have the same messages in different modules; the caller passes the
+module.
 """
 
 from types import ModuleType

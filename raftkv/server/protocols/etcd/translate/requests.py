@@ -73,7 +73,7 @@ def range_command(request: rpc.RangeRequest) -> Command:
 
 
 def read_command(request: rpc.RangeRequest) -> Command:
-    """A GET for the current value of one key, which is the usual case and costs a third; otherwise a RANGE."""
+    """A GET for the current value of one key, which is the usual case and costs a third as much; otherwise a RANGE."""
     if (
         request.range_end
         or request.revision
@@ -147,7 +147,7 @@ def compact_command(request: rpc.CompactionRequest) -> Command:
 
 
 def lease_grant_command(request: rpc.LeaseGrantRequest) -> Command:
-    # Values outside the limits only need to stay outside: they are refused, or raised to the minimum, later.
+    # The clamp keeps an out-of-range TTL out of range. Later it is refused if too large, or raised to the minimum.
     ttl_seconds = min(max(request.TTL, 0), _TTL_SECONDS_MAX + 1)
     return [LEASE_GRANT, _NO_SEQUENCE, request.ID, ttl_seconds * 1000]
 

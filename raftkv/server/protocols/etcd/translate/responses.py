@@ -27,7 +27,7 @@ def stamp(its_header: rpc.ResponseHeader, ids: HeaderIds, revision: int) -> None
 
 
 def header(ids: HeaderIds, revision: int) -> rpc.ResponseHeader:
-    """A new header, where speed does not matter."""
+    """A new header, for callers where speed does not matter."""
     made = rpc.ResponseHeader()
     stamp(made, ids, revision)
     return made

@@ -1,5 +1,4 @@
-"""Sends a backup of raftkv as the snapshot stream of etcd: the parts around the store's file, and how it is split into
-messages.
+"""Sends a raftkv backup as etcd's snapshot stream: the store's file, padding, trailer and hash, split into messages.
 
 Clients of etcd write the data to a file and check two things: the last 32 bytes are the SHA-256 of everything before
 them, and the length modulo 512 is 32. store/backup.py accepts a file of this form as a backup.
@@ -16,7 +15,7 @@ ALIGNMENT: Final = 512
 
 
 class SnapshotStream:
-    """Makes the messages.
+    """Makes the messages of one snapshot stream.
 
     `trailer`: returns the end of a backup, given the size and the SHA-256 of the store's file.
     """
