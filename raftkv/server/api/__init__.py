@@ -1,1 +1,1 @@
-"""What every protocol, the console and the upkeep may ask of a member. Start with LocalApi in local.py."""
+"""The interface of a member for its protocols, the console and the upkeep of jobs. Start with LocalApi in local.py."""

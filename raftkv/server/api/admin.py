@@ -35,21 +35,22 @@ Done: TypeAlias = Callable[[Answer], None]
 
 
 def answer_bytes(command: Command) -> int:
-    """The size of a large answer, which is made while others wait to be sent; 0 for small ones."""
+    """The bytes that the answer will take, for the connection's in-flight limit. Only a BACKUP_READ has any."""
     if command[0] != BACKUP_READ or len(command) != 4 or type(command[3]) is not int:
         return 0
     return max(0, min(command[3], PIECE_BYTES_MAX))
 
 
 class AdminRequest(NamedTuple):
-    """One command of HANDLERS. `timeout_ms` 0: none. `is_abandoned` says whether its client has gone."""
+    """One command of HANDLERS. `timeout_ms` is 0 for no timeout. `is_abandoned` tells whether the client is gone."""
 
     command: Command
     timeout_ms: Milliseconds
     done: Done
     caller: Caller
     is_abandoned: Callable[[], bool]
-    # The same after the answer. etcd's streams do not need it: they close their backups themselves.
+    # This tells whether the client is gone, and stays valid after the answer. etcd's streams do not need it, because
+    # they close their backups themselves.
     is_disconnected: Callable[[], bool] = lambda: False
 
 

@@ -2,7 +2,7 @@
 
 The member that the client is connected to writes the line when it has the answer. Only that member knows the address,
 and neither forwarding nor a replay of the log passes here. Every write and every admin request is either in AUDITED or
-in NOT_AUDITED. A row names the items that are shown, so a password hash cannot get into a line by accident.
+in NOT_AUDITED. A Row names the items that are shown, so a password hash cannot get into a line by accident.
 """
 
 from collections import OrderedDict
@@ -21,7 +21,11 @@ from raftkv.wire.lock_break import broken_hold
 
 
 class Row(NamedTuple):
-    """`subject`: the position of the object in the command; 0: none. `details`: further positions, by their names."""
+    """What the audit line of one operation shows.
+
+    `subject` is the position in the command of the object that is acted on; 0 if there is none. `details` has the
+    positions of further items, by their names in the line.
+    """
 
     action: str
     subject: int = 0
@@ -45,8 +49,10 @@ AUDITED: Final[dict[int, Row]] = {
     pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
     pools.POOL_CONFIGURE: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_DELETE: Row("pool.delete", 2),
-    pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),  # only that of another user
-    commands.TXN: Row("lock.break", 1, {"token": 2}),  # only a break; the positions are those of `begin`
+    # Only the release of another user's request is audited.
+    pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),
+    # Only a transaction that breaks a lock is audited. The positions refer to the list that `begin` builds.
+    commands.TXN: Row("lock.break", 1, {"token": 2}),
     commands.LIMITS_SET: Row("limits.set", 0, {"limits": 2}),
     commands.COMPACT: Row("compact", 2),
     commands.ALARM: Row("alarm", 2, {"alarm": 3, "on": 4}),
@@ -58,13 +64,13 @@ AUDITED: Final[dict[int, Row]] = {
 }
 NOT_AUDITED: Final = frozenset(
     {
-        # The ordinary work of programs.
+        # These are the ordinary writes of applications.
         *(commands.PUT, commands.DELETE_RANGE, commands.INCREMENT, commands.APPEND, commands.GUARDED, commands.TAKE),
         *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED),
         *(pools.POOL_REQUEST, pools.POOL_ASK, pools.POOL_ASK_EXTENDED),
         # No client can send these.
         *commands.SYSTEM_WRITES,
-        # These change nothing, or continue a backup that has its line.
+        # These change nothing, or continue a backup whose start was audited.
         *(protocol.PING, protocol.STATUS, protocol.MEMBERS),
         *(protocol.BACKUP_WAIT, protocol.BACKUP_READ, protocol.BACKUP_CLOSE),
     }
@@ -85,7 +91,8 @@ _DEPTH_SHOWN_MAX: Final = 4
 
 OnAnswer = Callable[[Answer], None]
 
-# Hashes of the writes whose line is written, by session and sequence. A client repeats a write whose answer was lost.
+# This holds a hash of each recently audited write, by session and sequence. A client repeats a write whose answer was
+# lost, and the repetition must not get a second line.
 _answered: Final[OrderedDict[tuple[bytes, int], int]] = OrderedDict()
 
 
@@ -130,14 +137,14 @@ def _once(command: Command, session: bytes | None, write_line: OnAnswer) -> OnAn
 
 
 def finish(pending: dict[int, OnAnswer], answered: Sequence[Command], answers: Sequence[Answer]) -> None:
-    """Pass the answers of a group to the results of `begin`, which `pending` has by the `id` of their commands."""
+    """Pass each answer of a group to its callback from `begin`. `pending` has the callbacks by command `id()`."""
     for command, answer in zip(answered, answers, strict=True):
         if (on_answer := pending.pop(id(command), None)) is not None:
             on_answer(answer)
 
 
 def refused(command: Command, caller: Caller, error: RaftKVError) -> None:
-    """For a command that is refused before it is submitted. It may be malformed."""
+    """Audit a command that is refused before it is submitted. The command may be malformed."""
     if command[0] in AUDITED and command[0] not in (TXN, pools.POOL_RELEASE):
         # In a malformed command, any item may be a password.
         record(command[:1] if error.code == "invalid_request" else command, caller, failure(error))
@@ -174,7 +181,7 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
 
 
 def _plain(item: Any) -> Any:
-    """An item as JSON can hold it. Its size is limited, because the request of a refused client can be huge."""
+    """Convert an item to a JSON value of limited size. The request of a refused client can be huge."""
     items_left = _ITEMS_SHOWN_MAX
 
     def convert(item: Any, depth: int) -> Any:

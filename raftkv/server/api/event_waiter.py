@@ -15,7 +15,7 @@ from raftkv.server.replica.watch_service import Batch
 from raftkv.wire import builders
 from raftkv.wire.identity import Caller
 
-BATCHES_MAX: Final = 64  # waiting for the coroutine; further events stay in the store's history
+BATCHES_MAX: Final = 64  # At most this many batches wait for the coroutine. Further events stay in the store's history.
 
 
 class WatchInterrupted(Exception):
@@ -86,12 +86,12 @@ class EventWaiter:
         self._changed.set()
 
     def on_progress(self, tag: int, revision: Revision) -> None:
-        """Not requested."""
+        """Do nothing, because progress is never requested."""
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
         self._end(error)
 
     def _end(self, error: RaftKVError) -> None:
-        """`events` returns the earlier events first, then raises the error."""
+        """Record the error. `events` raises it after it has returned the earlier events."""
         self._error = self._error or error
         self._changed.set()

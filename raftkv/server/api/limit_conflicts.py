@@ -9,7 +9,7 @@ _HOLD_A_REQUEST = ("pending_writes_bytes_max", "http2_partial_bytes_max", "http2
 
 
 def limit_conflicts(own: Limits, given: Collection[str], in_force: Limits) -> list[tuple[str, str]]:
-    """What is wrong, each with its repair. `given`: the limits that the configuration names."""
+    """The conflicts, each as a description and a remedy. `given` names the limits that the configuration sets."""
     found = []
     if differing := [name for name in NAMES if name in given and getattr(own, name) != getattr(in_force, name)]:
         wanted, actual = (

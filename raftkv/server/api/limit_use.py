@@ -1,4 +1,4 @@
-"""How much is used of the quotas of roles, and of the limits that clients share: for doctor and metrics."""
+"""The usage of role quotas and of the limits that clients share, for `raftkv doctor` and the metrics."""
 
 from typing import Final, NamedTuple
 
@@ -7,12 +7,12 @@ from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import SHARE_PERCENT, Tally
 
-NOTICE_PERCENT: Final = SHARE_PERCENT  # below it, no holder is refused because of its share
+NOTICE_PERCENT: Final = SHARE_PERCENT  # Below this usage, no user is refused for exceeding its share of a limit.
 ROLES_SHOWN_MAX: Final = 10
 
 
 class LimitUse(NamedTuple):
-    """`name`: of the limit of the cluster. `what`: the things that it counts."""
+    """The usage of one limit of the cluster. `name` is the limit's name, and `what` names the things it counts."""
 
     name: str
     what: str
@@ -53,9 +53,12 @@ def use_of_roles(store: Store) -> list[RoleUse]:
 
 
 def near_limits(store: Store, *, shows_names: bool) -> list[tuple[str, str]]:
-    """What is nearly used up, each with its repair. `shows_names`: of roles and users."""
+    """The limits and quotas that are nearly used up, each as a description and a remedy.
+
+    Roles and users are named only with `shows_names`.
+    """
     found = [_limit_notice(use, shows_names) for use in use_of_limits(store) if _is_near(use)]
-    # A quota of 0 that nothing uses is a ban, which has no repair.
+    # An unused quota of 0 is a deliberate ban, so it is not reported.
     roles = [use for use in use_of_roles(store) if use.used and _is_near(use)]
     found += [_role_notice(use, shows_names) for use in roles[:ROLES_SHOWN_MAX]]
     if len(roles) > ROLES_SHOWN_MAX:

@@ -1,4 +1,4 @@
-"""What every protocol, the console and the upkeep of jobs may ask of their own member. It knows no protocol.
+"""The interface of a member for its protocols, the console and the upkeep of jobs. It depends on no protocol.
 
 admin.py carries out the admin requests on it, such as status and backups. An EventWaiter waits for changes of keys.
 """
@@ -21,7 +21,7 @@ from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, check_keep_alive
 from raftkv.wire.validate import validate
 
-CHANGE_TIMEOUT_MS: Final = 10_000  # of `change_members`
+CHANGE_TIMEOUT_MS: Final = 10_000  # The timeout of `change_members`.
 
 _NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these out without a log entry for the command
 
@@ -41,12 +41,12 @@ class LocalApi:
         self.usage = usage
         self.request_timeout_ms = request_timeout_ms
         self.is_stopping = False
-        # Each call that waits for an event has a function here, with which `end_waits` ends it.
+        # Each call that waits for an event registers a function here. `end_waits` calls it to end the wait.
         self.on_stop: set[Callable[[RaftKVError], None]] = set()
 
     @property
     def limits(self) -> Limits:
-        """The limits at this moment, with the largest values of any protocol; one that allows less checks itself."""
+        """The current limits, with the largest values of any protocol. A stricter protocol checks its own limits."""
         return self.service.limits_in_force.any_protocol
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:

@@ -1,10 +1,9 @@
-"""What members tell each other for the console: status, disk, clients and recent rates, and when revisions were
-applied.
+"""The reports that members exchange for the console: status, disk, clients, recent rates and the times of revisions.
 
-A member asks through its peer connections, which are trusted, so that this works with any TLS and any users. It asks
-only while somebody looks at the console, and once after its start. A member of an older version refuses the question,
-and so shows that it runs. In the same way, members regularly compare their stores (storage/comparison.py) and tell each
-other which long ranges clients list (long_ranges.py).
+A member asks over its peer connections. They are trusted, so this works with any setup of TLS and users. It asks only
+while the console is in use, and once after its start. A member of an older version refuses the request, which still
+shows that it is running. Members use the same requests to compare their stores regularly (storage/comparison.py), and
+to tell each other which long ranges clients list (long_ranges.py).
 """
 
 import asyncio
@@ -26,22 +25,24 @@ from raftkv.wire.commands import OK, Answer, Command, failure
 
 log = logging.getLogger("raftkv.reports")
 
-FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers", "ranges"  # what can be asked for
+FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers", "ranges"  # The kinds of reports.
 
-# Callers wait for so long. After that they get the last report of a member that has not answered yet.
+# `collect` waits this long for the other members. For a member that has not answered by then, it returns the last
+# report.
 PATIENCE_S: Final = 0.2
-FIRST_PATIENCE_S: Final = 0.7  # as PATIENCE_S, when the last report of a member is too old
+FIRST_PATIENCE_S: Final = 0.7  # This replaces PATIENCE_S when the last report of a member is too old.
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
-WRITERS_MAX: Final = 100  # in one answer
-LONG_RANGE_KEYS: Final = 10_000  # a shorter range is put in order within some ten milliseconds
+WRITERS_MAX: Final = 100  # The most writers in one report.
+# Shorter ranges are not reported, because sorting one takes only some tens of milliseconds.
+LONG_RANGE_KEYS: Final = 10_000
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
 _SILENT: Final = "it is connected, but does not react"
 
 
 @dataclass(slots=True)
 class MemberReport:
-    """What is known of one member. `figures`: its report; empty if it has an older version, or has never answered."""
+    """What is known of one member. `figures` is empty if it runs an older version or has never answered."""
 
     is_reachable: bool
     figures: Mapping[str, Any]
@@ -50,7 +51,7 @@ class MemberReport:
 
 
 class _Peer:
-    """What another member has told."""
+    """The last report of another member, and the pending request for the next one."""
 
     def __init__(self) -> None:
         self.figures: Mapping[str, Any] = {}
@@ -60,7 +61,7 @@ class _Peer:
 
 
 class MemberReports:
-    """The reports of all members, as one of them gets them."""
+    """Collects the reports of all members, and answers their requests for this member's report."""
 
     def __init__(self, member: Member, view: MemberStatusView, connections_open: Callable[[], int]) -> None:
         """`connections_open` returns the number of client connections."""
@@ -73,11 +74,12 @@ class MemberReports:
         self._loop = asyncio.get_running_loop()
         self._peers: dict[NodeId, _Peer] = {}
         self._reading_times: asyncio.Task[None] | None = None
-        self.on_usage_asked: Callable[[], None] = lambda: None  # another member makes a report on usage
+        # This is called when another member builds a usage report.
+        self.on_usage_asked: Callable[[], None] = lambda: None
         member.service.answer_report = self._answer
 
     def tick(self, now: float) -> None:
-        """`now`: Unix time. Call it several times a second."""
+        """Sample the recent rates and the revision. Call it several times a second, with the Unix time as `now`."""
         self._member.recent.tick(now)
         self._revision_times.tick(now, self._view.revision)
         if self._reading_times is None and self._view.knows_leader:
@@ -126,7 +128,10 @@ class MemberReports:
             peer.asking = None
 
     async def _read_piece(self, member: NodeId, revision: Revision, place: bytes) -> Piece | None:
-        """What storage/comparison.py compares. None: it has an older version, or cannot answer."""
+        """Ask a member for a piece that storage/comparison.py compares.
+
+        Returns None if the member runs an older version or cannot answer.
+        """
         try:
             piece = await self._read_report(member, PIECE, revision, place)
         except RaftKVError:
@@ -138,7 +143,7 @@ class MemberReports:
         return [WriteRate(*row) for row in await self._rows_of_others(WRITERS)]
 
     async def long_ranges_of_others(self) -> list[KeptRange]:
-        """As `write_rates_of_others`, for the long ranges whose order of creation they keep."""
+        """The long ranges that other members keep sorted by create revision. Members that fail are left out."""
         return [KeptRange(*row) for row in await self._rows_of_others(RANGES)]
 
     async def _rows_of_others(self, question: str) -> list[Any]:
@@ -198,7 +203,7 @@ class MemberReports:
         }
 
     async def close(self) -> None:
-        """End the questions that nobody waits for any more."""
+        """Cancel the pending requests to other members."""
         tasks = [peer.asking for peer in self._peers.values()] + [self._reading_times]
         asking = [task for task in tasks if task is not None]
         for task in asking:

@@ -30,7 +30,7 @@ from raftkv.wire.protocol import PROTOCOL_VERSION
 class MemberStatus(NamedTuple):
     """This member's status for the etcd API.
 
-    `leader` 0: unknown. `errors` does not include alarms or the lack of a leader.
+    `leader` is 0 if no leader is known. `errors` does not include alarms or the lack of a leader.
     """
 
     cluster_id: int
@@ -47,13 +47,13 @@ class MemberStatus(NamedTuple):
     db_size_bytes: int
     db_size_in_use_bytes: int
     quota_bytes: int
-    alarms: Sequence[tuple[int, int]]  # number of a member, kind (wire/alarms.py)
+    alarms: Sequence[tuple[int, int]]  # Pairs of a member id and an alarm kind (wire/alarms.py).
     downgrade_target: str
     errors: Sequence[str]
 
 
 class KeptRange(NamedTuple):
-    """A range whose order of creation a member keeps in memory. `end` None: to the end of all keys."""
+    """A range whose keys a member keeps sorted by create revision in memory. `end` is None for no upper bound."""
 
     start: bytes
     end: bytes | None
@@ -80,7 +80,7 @@ READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
 READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
 
-# The fields of the status that the greeting and /metrics tell without a login, and that do not describe the store.
+# These status fields are public: the Hello and /metrics reveal them without a login. None of them describes the store.
 PUBLIC_FIELDS = frozenset(
     {
         *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
@@ -91,13 +91,13 @@ PUBLIC_FIELDS = frozenset(
 
 
 def _without_details(error: str) -> str:
-    """An error of the status for anybody. /metrics has its code, but its text may name files and addresses."""
+    """A status error for callers without a login. Its code is in /metrics, but its text may name files or addresses."""
     code, _, text = error.partition(": ")
     return error if not text or code == "repairing" else f"{code}: the log of this member has the details"
 
 
 class MemberStatusView:
-    """Read-only. Every call is answered from memory, except those that read the store."""
+    """A read-only view of a member. Every call is answered from memory, except those that read the store."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -129,7 +129,7 @@ class MemberStatusView:
 
     @property
     def _cluster_id(self) -> int:
-        """Also known without a store, unless the cluster is new to this member: then 0."""
+        """The cluster id, which is known even without a store. It is 0 while the cluster is new to this member."""
         return self._storage.store.cluster_id or self._member.membership.cluster_id
 
     def refusal_without_store(self) -> RaftKVError | None:
@@ -147,7 +147,7 @@ class MemberStatusView:
         return self._storage.store.leases
 
     def ordered_ranges(self) -> list[KeptRange]:
-        """The ranges whose order of creation this member keeps."""
+        """The ranges whose keys this member keeps sorted by create revision."""
         ranges = self._storage.store.ordered_ranges()
         return [KeptRange(each.start, each.end, len(each), each.resume is None) for each in ranges]
 
@@ -184,8 +184,7 @@ class MemberStatusView:
     def status(self, *, shows_names: bool = False) -> dict[str, Any]:
         """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds.
 
-        `shows_names`: of the roles and users that are near a limit.
-        A member without a store cannot check logins. So it tells only what is public, and no figure of its store.
+        With `shows_names`, it names the roles and users that are near a limit.
         """
         status, no_store = self._full_status(), self._service.no_store
         if no_store is None:
@@ -233,8 +232,10 @@ class MemberStatusView:
         }
 
     def _peers(self) -> list[dict[str, Any]]:
-        """For each other member: the address at which this one tries it, why that fails, and whether it has connected
-        to this one.
+        """This member's connections to its peers.
+
+        Each row has the address that this member dials, the last error, and whether the peer has connected to this
+        member.
         """
         peers = self._member.peers
         connected = peers.advertised_addresses()
@@ -244,11 +245,14 @@ class MemberStatusView:
         ]
 
     def limit_conflicts(self) -> list[tuple[str, str]]:
-        """Where this member's configuration disagrees with the limits of the cluster, each with its repair."""
+        """Where this member's configuration disagrees with the limits of the cluster, each with its remedy."""
         return limit_conflicts(self._limits, self._member.config.given_limits, self._service.limits_in_force.native)
 
     def _lacks(self) -> str:
-        """What is missing of this member's data. A store that is rebuilt from a damaged log waits for entries."""
+        """Which data this member lacks: "entries", "store" or "".
+
+        A store that is rebuilt from a damaged log waits for entries.
+        """
         if self._raft.lacks_before and not self._raft.lacks_store:
             return "entries"
         return "" if self._service.no_store is None else "store"
@@ -256,7 +260,8 @@ class MemberStatusView:
     def space_bytes(self) -> tuple[int, int] | None:
         """Free space and size of the disk.
 
-        None if it does not answer: the log reports that, and the rest is needed all the more.
+        Returns None if the file system reports an error. The log shows that error, and the rest of the status must
+        still be available.
         """
         try:
             return self._member.directory.space_bytes()
@@ -264,7 +269,7 @@ class MemberStatusView:
             return None
 
     def _resources(self) -> dict[str, Any]:
-        """What can run out."""
+        """The status fields for resources that can run out, such as disk space and the validity of certificates."""
         member = self._member
         space = self.space_bytes()
         ends = [(end, path) for port in member.tls.values() for path, end in port.ends.items()]
@@ -272,7 +277,7 @@ class MemberStatusView:
         return {
             **({} if space is None else {"disk_free_bytes": space[0], "disk_size_bytes": space[1]}),
             "certificate_days_left": round((min(ends)[0] - time.time()) / 86_400, 1) if ends else None,
-            "certificate_file": min(ends)[1] if ends else None,  # the file in which a certificate ends first
+            "certificate_file": min(ends)[1] if ends else None,  # The file with the certificate that expires first.
             "days_since_backup": round(max(0.0, time.time() - backup_at) / 86_400, 1) if backup_at else None,
             "days_since_start": round((time.monotonic() - self._started_at) / 86_400, 1),
             "cpu_throttled_percent": member.cpu_quota.throttled_percent,
@@ -410,7 +415,7 @@ class MemberStatusView:
     def members(self) -> list[dict[str, Any]]:
         """Every member with addresses, version and vote.
 
-        Neither voter nor learner: recorded, but not in the configuration yet.
+        A member that is neither voter nor learner is recorded in the store, but not in the Raft configuration yet.
         """
         configuration = self._raft.configuration
         return [

@@ -18,12 +18,14 @@ from raftkv.wire.identity import Caller
 
 log = logging.getLogger("raftkv.usage")
 
-ROWS_MAX: Final = 10  # of prefixes, and of writers
-PREFIXES_KEPT: Final = 100  # a user's own prefixes need not be among the largest
+ROWS_MAX: Final = 10  # A report lists at most this many prefixes, and this many writers.
+PREFIXES_KEPT: Final = 100  # More prefixes are kept than shown, because a user's own need not be among the largest.
 STEP_PAUSE_S: Final = 0.002
-PATIENCE_S: Final = 1.5  # then a caller gets the last count, or the beginning of the first one
+# A report waits this long for a running count. Then it uses the previous count, or the partial first one.
+PATIENCE_S: Final = 1.5
 LOG_INTERVAL_S: Final = 60
-# A count is used for at least so many seconds, and for so many times as long as it took.
+# Each pair is (seconds, factor). A count is reused for that many seconds, or for the factor times its own duration if
+# that is longer.
 REUSE_FOR_PEOPLE: Final = 2, 10
 REUSE_FOR_METRICS: Final = 60, 100
 
@@ -35,7 +37,7 @@ class Usage:
         self._member = member
         self._rates_of_others = rates_of_others
         self._loop = asyncio.get_running_loop()
-        self._census: Census | None = None  # while it runs
+        self._census: Census | None = None  # The count in progress, if any.
         self._counting: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._prefixes: list[PrefixUsage] | None = None
@@ -45,7 +47,7 @@ class Usage:
         self._compactions_logged = 0
 
     def tick(self) -> None:
-        """Call it several times a second."""
+        """Update the write rates, and log when history was shortened. Call it several times a second."""
         service, store = self._member.service, self._member.storage.store
         service.writers.tick(self._loop.time())
         compactions = service.space.compactions - self._compactions_logged
@@ -98,7 +100,7 @@ class Usage:
         self._count_unless_recent(*REUSE_FOR_METRICS)
 
     def is_root(self, caller: Caller) -> bool:
-        """Whether the caller may learn all names. Without users, everybody may."""
+        """Whether the caller may see all names. While authentication is off, everybody may."""
         return self._may(caller, builders.compact(1))
 
     def _may_read(self, caller: Caller, prefix: bytes) -> bool:
