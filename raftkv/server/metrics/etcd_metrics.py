@@ -1,5 +1,4 @@
-"""etcd's names of metrics, and the metrics that exist only under them, so that dashboards and alert rules for etcd keep
-working.
+"""Metrics under etcd's names, so that dashboards and alert rules for etcd keep working. Some have no other name.
 
 Names, types and labels are those of etcd 3.5. docs/reference/etcd-compat.md lists the metrics that raftkv cannot
 provide, and their replacements; a test compares the list with a real etcd.
@@ -52,7 +51,7 @@ GRPC_CODES: Final = (
 
 
 def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, calls: CallCounts | None) -> None:
-    """All that have no name of raftkv, except those of `text_of_counters`."""
+    """Add the metrics that exist only under etcd's names, except those of `text_of_counters`."""
     gauge, counter, storage = scrape.gauge, scrape.counter, member.storage
     own_id, peers = f"{member.raft.node_id:x}", member.peers.statistics()
     gauge("etcd_server_id", "Always 1; the label holds the id", {(own_id,): 1}, "server_id")
@@ -100,9 +99,9 @@ def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, cal
 
 
 def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
-    """Counters that are formatted here.
+    """The counters that are formatted without Prometheus's library.
 
-    The library would add _total to the first two, and is too slow for those of gRPC.
+    The library would add _total to the two health counters, and is too slow for those of gRPC.
     """
     checks = view.health_checks
     text = _family("etcd_server_health_success", "Healthy answers of /health", {"": checks.healthy})
@@ -111,8 +110,9 @@ def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
 
 
 def grpc_text(calls: CallCounts) -> str:
-    """The metrics of a gRPC server in Go: a thousand, because all codes of all methods are there, so that ratios can be
-    computed.
+    """The metrics that a gRPC server in Go exports.
+
+    There are about a thousand, because every status code of every method is listed, so that ratios can be computed.
     """
     started, received, sent, handled = {}, {}, {}, {}
     for path, counts in sorted(calls.methods.items()):

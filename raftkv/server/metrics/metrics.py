@@ -1,4 +1,4 @@
-"""Prometheus metrics of one member. A scrape reads its parts; hot paths only increment plain integers and histograms.
+"""Prometheus metrics of one member. A scrape reads the member's state; hot paths only update integers and histograms.
 
 A metric that etcd has, too, also appears under etcd's name (etcd_metrics.py).
 """
@@ -40,7 +40,7 @@ class Metrics(Collector):
         calls: CallCounts | None,
         queues: QueueGauges,
     ) -> None:
-        """`calls`: those of etcd's API; None if it is not served."""
+        """`calls` has the counters of etcd's API; None if that API is not served."""
         self._member = member
         self._view = view
         self._usage = usage
@@ -208,7 +208,10 @@ def _add_usage(scrape: Scrape, member: Member, usage: Usage) -> None:
 
 
 def _shows_names(member: Member) -> bool:
-    """/metrics needs no login, and may have a port without TLS. So it has names only if anybody can read all keys."""
+    """Whether labels may contain names.
+
+    /metrics needs no login and may be on a port without TLS. So it shows names only if anybody can read all keys.
+    """
     return not member.service.access.is_on and "client" not in member.tls
 
 

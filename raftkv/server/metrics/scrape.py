@@ -9,7 +9,7 @@ from raftkv.server.support.histograms import Histogram
 
 
 class Scrape:
-    """Each metric has one value; or, if it has `labels`, a mapping from their values to a value."""
+    """The metrics of one scrape. A metric with `labels` takes a mapping from label values to values, not one value."""
 
     def __init__(self, aliases: Mapping[str, str]) -> None:
         """`aliases`: the second name of each metric that appears under two."""

@@ -1,6 +1,7 @@
 """The gauges of job queues, Celery's queues and pools. Only the leader has them, so that each appears once.
 
-Queues are keys, and a scrape cannot wait for reads. So it shows the last figures, and starts the next reading.
+Queues are stored as keys, and a scrape cannot wait for reads. So a scrape shows the figures of the last read and starts
+the next read.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ RESOURCES_MAX: Final = 8
 TENANTS_MAX: Final = 10
 OTHERS: Final = "(others)"
 NO_TENANT: Final = "(none)"
-# A result is used for at least so many seconds, and for so many times as long as it took.
+# Each pair is (seconds, factor). A result is reused for that many seconds, or for the factor times the duration of its
+# read if that is longer.
 REUSE_FIGURES: Final = 1.0, 20
 REUSE_NAMES: Final = 10.0, 100
 
@@ -87,7 +89,7 @@ class _Reading(Generic[T]):
             self.figures, self.read_at_s = await self._busiest(code, kv), time.time()
             self._next_read = _next_time(began, loop.time(), *REUSE_FIGURES)
         except Exception as error:
-            self.figures = ()  # a gap is better than figures that stand still
+            self.figures = ()  # A gap in the metrics is better than stale figures.
             level = logging.DEBUG if isinstance(error, RaftKVError) else logging.ERROR
             log.log(level, "cannot read the figures of queues", exc_info=True)
 
@@ -106,7 +108,8 @@ class _CeleryReading(_Reading["CeleryQueue"]):
     module = "raftkv.client.recipes.celery_queues"
 
     async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
-        # An idle prefix may have only bindings left, which do not prove that it is Celery's. Its queues must report 0.
+        # Known prefixes are kept, so that their queues report 0. An idle prefix may have only bindings left, and the
+        # search does not recognize it by those.
         return list({*await code.find_celery_prefixes(kv), *(queue.prefix for queue in self.figures)})
 
     async def _busiest(self, code: Any, kv: Any) -> Sequence["CeleryQueue"]:
@@ -122,7 +125,7 @@ class QueueGauges:
         self._celery = _CeleryReading(api)
 
     def stop(self) -> None:
-        """This member does not lead any more, or ends."""
+        """Stop reading and drop the figures, because this member is not the leader any more or shuts down."""
         self._jobs.stop()
         self._celery.stop()
 
@@ -208,5 +211,5 @@ def add_pools(scrape: Scrape, lines: Sequence[Line], *, shows_names: bool) -> No
 
 
 def _labels(names: Sequence[str], shows_names: bool) -> list[str]:
-    """The names as values of a label, or their places in the list where names are secret."""
+    """The label values for these names: the names themselves, or #1, #2, ... if names must not be shown."""
     return [printable(name) if shows_names else f"#{place}" for place, name in enumerate(names, 1)]
