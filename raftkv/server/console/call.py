@@ -22,16 +22,16 @@ Json: TypeAlias = dict[str, Any]
 
 PAGE_ITEMS: Final = 100
 PAGE_ITEMS_MAX: Final = 1_000
-PAGE_S: Final = 0.15  # after so long a search ends with the items that were found, and `next`
+PAGE_S: Final = 0.15  # After this time, a search returns the items found so far and a `next` cursor.
 COUNT_TIMEOUT_S: Final = 0.1
 ALL_KEYS: Final = b"\0", b"\0"  # start and end of the range of all keys
 
 
 @dataclass(slots=True)
 class RouteCall:
-    """`kv` reads the state that is applied here.
+    """One request to a JSON route.
 
-    That includes all acknowledged writes, unless the call is `is_stale`.
+    `kv` reads the state that this member has applied. That includes all acknowledged writes, unless `is_stale` is set.
     """
 
     console: ConsoleState
@@ -51,7 +51,7 @@ class RouteCall:
 
     @property
     def after(self) -> bytes:
-        """Where the page starts, as `next` of the page before; empty for the first one. Raises InvalidRequest."""
+        """The cursor from `next` of the previous page; empty for the first page. Raises InvalidRequest."""
         return from_id(self.query.get("after", ""))
 
     def time_of(self, revision: Revision) -> float | None:
@@ -87,7 +87,7 @@ def to_id(data: bytes) -> str:
 
 
 def from_id(text: str) -> bytes:
-    """Raises InvalidRequest."""
+    """The bytes that `to_id` has encoded. Raises InvalidRequest."""
     try:
         data = urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except ValueError:
@@ -103,7 +103,7 @@ def readable(data: bytes) -> str:
 
 
 def text_or_none(data: bytes, *, is_cut: bool = False) -> str | None:
-    """The text of UTF-8; None for other bytes. `is_cut`: it may end within a character."""
+    """The bytes as text; None if they are not UTF-8. With `is_cut`, they may end within a character."""
     try:
         return getincrementaldecoder("utf-8")().decode(data, final=not is_cut)
     except UnicodeDecodeError:

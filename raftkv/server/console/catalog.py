@@ -1,8 +1,8 @@
 """The names of all locks, semaphores, barriers and queues, which the store does not list.
 
-They are found by the shape of their keys: those of locks among the keys of leases, which are in memory, those of queues
-among all keys, and later ones in every change. This is done only while somebody looks at the console. A user who looks
-too early gets what was found so far.
+The catalog finds them by the shape of their keys. It searches the keys of leases, which are in memory, for locks, and
+all keys for queues. Then it watches all changes for new names. It runs only while the console is in use. A request
+during the search gets the names found so far.
 """
 
 import asyncio
@@ -23,25 +23,26 @@ from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
 logger = logging.getLogger("raftkv.daemon.console.catalog")
 
-LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # what the events of the console are about
+LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # The subjects of the console's events.
 
 LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
 
-IDLE_S: Final = 120.0  # so long the names are kept after the last question
+IDLE_S: Final = 120.0  # The names are kept for this long after the last request.
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
-FIRST_KEYS: Final = 8  # of a lease; they show whether it is one of kept jobs
+# This many keys of a lease are read first. They show whether the lease holds a large table of kept jobs.
+FIRST_KEYS: Final = 8
 NAMES_TRIED_MAX: Final = 32
-"""So many prefixes of a key are tried as the name of a queue. Each is a copy, and a key can have thousands of them."""
+"""The most prefixes of a key that are tried as a queue name. Each is a copy, and a key can have thousands."""
 
 # The last part of the key of a holder or a waiter: its lease, a random number, and a mark
 # (client/recipes/base/key_queue.py). In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
-# Where a worker of a queue has its keys, which look like those of a lock.
+# This matches the prefix of a queue worker's keys, which otherwise look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-# How two keys of each queue end. The first one tells the keys of its workers from locks.
+# Each queue has two keys with these suffixes. The first one distinguishes the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
 # and jobs/storage/keys.py).
@@ -57,7 +58,7 @@ Listener: TypeAlias = Callable[[bytes], None]
 
 
 class Name(NamedTuple):
-    """One thing. Lists are in this order."""
+    """The name and kind of a lock, semaphore, barrier or queue. Lists are sorted by these fields."""
 
     name: bytes
     kind: str
@@ -73,13 +74,14 @@ class Catalog:
 
     def __init__(self, api: LocalApi) -> None:
         self._api = api
-        self._owners: dict[bytes, Name] = {}  # by key
+        self._owners: dict[bytes, Name] = {}  # The name that each key belongs to.
         self._counts: dict[Name, int] = {}
-        self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
+        # The queues whose key /bell was seen. That key comes before the keys of the queue's workers.
+        self._bells: set[bytes] = set()
         self._locks: list[Name] = []
         self._queues: list[Name] = []
-        self._machine_keys: dict[bytes, Name] = {}  # the queue of each
-        self._revision: Revision = 0  # the names are those of this revision, or later
+        self._machine_keys: dict[bytes, Name] = {}  # The queue of each key of a worker or a drained machine.
+        self._revision: Revision = 0  # The names reflect at least this revision.
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
         self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}
@@ -106,18 +108,18 @@ class Catalog:
         self._start()
 
     def remove_listener(self, subject: str, listener: Listener) -> None:
-        """It need not be there any more."""
+        """Remove the listener, if it is still registered."""
         listeners = self._listeners.get(subject, set())
         listeners.discard(listener)
         if not listeners:
             self._listeners.pop(subject, None)
 
     def locks(self, after: Name | None) -> Iterator[Name]:
-        """The locks, semaphores and barriers behind `after`. They may change between two steps."""
+        """The locks, semaphores and barriers that sort after `after`. The list may change during the iteration."""
         return _behind(self._locks, after)
 
     def queues(self, after: Name | None) -> Iterator[Name]:
-        """As `locks`."""
+        """The queues that sort after `after`. The list may change during the iteration."""
         return _behind(self._queues, after)
 
     def queues_of_machines(self) -> list[Name]:
@@ -139,7 +141,7 @@ class Catalog:
             while self._is_used:
                 try:
                     if self._search is None:
-                        # Changes during the search may be missing in it, so `_follow` begins with them.
+                        # The search may miss concurrent changes, so `_follow` starts at the revision before it.
                         self._revision = self._api.view.revision
                         self._search = asyncio.get_running_loop().create_task(self._find_all())
                     await self._follow()
@@ -174,7 +176,7 @@ class Catalog:
     async def _find_locks(self) -> None:
         """Add the names of all keys that have a lease."""
         async for keys in self._keys_named_after_leases():
-            # The keys of a queue come first, because they tell those of its workers from locks.
+            # A queue's own keys are added first, so that the keys of its workers are not mistaken for locks.
             workers = (_WORKER.fullmatch(key.rpartition(b"/")[0]) for key in keys)
             for queue in {worker[1] for worker in workers if worker is not None} - self._bells:
                 for last in _QUEUE_KEYS:
@@ -185,7 +187,10 @@ class Catalog:
             await asyncio.sleep(0)
 
     async def _keys_named_after_leases(self) -> AsyncIterator[list[bytes]]:
-        """The keys that contain the id of their lease, in pieces that take a step each. Leases change in between."""
+        """Yield the keys that contain the id of their lease, about KEYS_PER_STEP scanned keys at a time.
+
+        Leases may change between two batches.
+        """
         found: list[bytes] = []
         seen = 0
         tables: set[bytes] = set()
@@ -218,9 +223,10 @@ class Catalog:
             await asyncio.sleep(0)
 
     async def _behind_large_table(self, start: bytes, following: bytes, tables: set[bytes]) -> bytes:
-        """Where to continue after a page: behind the table of a queue if it has filled the page, else at `following`.
+        """The key at which the search continues after a page.
 
-        So the search does not take longer with each job. `tables`: those that this search has found so far.
+        If one table of a queue has filled the page, the rest of that table is skipped, so that the search does not slow
+        down with the number of jobs. Otherwise it continues at `following`. `tables` has the tables found so far.
         """
         for found in islice(_LARGE_TABLE.finditer(following), NAMES_TRIED_MAX):
             queue, table = following[: found.start()], following[: found.end()]
@@ -232,7 +238,7 @@ class Catalog:
         return following
 
     async def _follow(self) -> None:
-        """Apply the changes, until nobody looks any more. Raises RaftKVError."""
+        """Watch all keys and update the names, until the console is no longer in use. Raises RaftKVError."""
         async with EventWaiter(self._api, MEMBER) as waiter:
             waiter.watch(b"\0", b"\0", self._revision + 1)
             while self._is_used:
@@ -270,7 +276,7 @@ class Catalog:
             insort(self._names(name), name)
 
     def _find(self, key: bytes) -> Name | None:
-        """What exists because of this key."""
+        """The lock, semaphore, barrier or queue that this key indicates; None for any other key."""
         parent, _, last = key.rpartition(b"/")
         if not parent:
             return None

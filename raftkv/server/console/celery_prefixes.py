@@ -13,7 +13,7 @@ from raftkv.wire.identity import MEMBER
 logger = logging.getLogger("raftkv.daemon.console.celery")
 
 PATIENCE_S: Final = 0.2
-REUSE_DURATIONS: Final = 50  # a result is used for so many times as long as its search took
+REUSE_DURATIONS: Final = 50  # A result is reused for this many times the duration of its search.
 
 
 class CeleryPrefixes:
@@ -26,7 +26,7 @@ class CeleryPrefixes:
         self._task: asyncio.Task[None] | None = None
 
     async def get(self) -> Sequence[bytes] | None:
-        """The prefixes, whoever may read them; None until the first search has ended."""
+        """All prefixes, regardless of permissions; None until the first search has ended."""
         loop = asyncio.get_running_loop()
         if self._task is None or (self._task.done() and loop.time() >= self._next_search):
             self._task = loop.create_task(self._search())

@@ -13,13 +13,13 @@ from raftkv.server.console.call import Json, RouteCall, readable
 from raftkv.server.member.recent import STEP_S, STEPS_KEPT
 from raftkv.wire.protocol import MEMBERS, STATUS
 
-# The command in a repair, unless it helps only if something else is true.
+# This extracts the first command from the text of a remedy. A command after an "if" is conditional and does not match.
 _COMMAND: Final = re.compile(r"(?:(?!\b[Ii]f\b)[^`])*`([^`]+)`")
 SERIES: Final = ("writes", "reads", "write_ms", "fsync_ms")
 _SECONDS_MAX: Final = STEP_S * STEPS_KEPT
 _VERB: Final = re.compile(r"(?:does|has|is|uses|was) ")
 _CURRENT_S: Final = 60
-DELAY_S: Final = 1  # so long after the end of a step all members have measured it
+DELAY_S: Final = 1  # All members have sampled a step this long after its end.
 
 
 async def show(call: RouteCall) -> Json:
@@ -72,7 +72,8 @@ def _status_row(member: Json, report: MemberReport, leader: NodeId) -> Json:
     if report.figures:
         return {**row, **report.figures["status"]}
     role = "leader" if member["id"] == leader else "learner" if member["learner"] else "follower"
-    return {**row, "role": role, "errors": [], "commit_index": 0, "applied_index": 0}  # an older version
+    # The member runs an older version, which sends no report.
+    return {**row, "role": role, "errors": [], "commit_index": 0, "applied_index": 0}
 
 
 def _member(member: Json, report: MemberReport, row: Json, own_id: NodeId, commit_index: int) -> Json:
@@ -82,7 +83,7 @@ def _member(member: Json, report: MemberReport, row: Json, own_id: NodeId, commi
     fsyncs = [sample[4] for sample in figures.get("samples", ())[-_CURRENT_S // STEP_S :] if sample[4] is not None]
     return {
         "name": member["name"],
-        "id": str(member["id"]),  # larger than the numbers of JavaScript
+        "id": str(member["id"]),  # It is a string, because an id can exceed JavaScript's exact integers.
         "this": member["id"] == own_id,
         "role": row["role"],
         "voter": member["voter"],

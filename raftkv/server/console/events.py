@@ -1,4 +1,4 @@
-"""Changes as they happen, as server-sent events. Two messages a second leave at most, however many keys change.
+"""Sends changes as server-sent events. A stream is written at most twice a second, however many keys change.
 
 `change`: something has changed. `lost`: changes may have been missed, or were too many, so the page loads again.
 """
@@ -23,21 +23,22 @@ from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.identity import Caller
 
 INTERVAL_S: Final = 0.5
-# After so many, a comment is sent, so that the server notices a connection that was cut.
+# After this many intervals without a message, a comment line is sent, so that the server notices a broken connection.
 SILENT_INTERVALS_MAX: Final = 30
 KEYS_MAX: Final = 200  # if more keys change within an interval, the message is `lost`
 OPENING_TIMEOUT_MS: Final = 5_000
-WRITE_TIMEOUT_S: Final = 30.0  # a browser that reads nothing for so long is disconnected
+WRITE_TIMEOUT_S: Final = 30.0  # A browser that reads nothing for this long is disconnected.
 STREAMS_MAX: Final = 500
 STREAMS_PER_USER_MAX: Final = 100
-RANGES_MAX: Final = 100  # if the user may read more parts of the prefix, changes in the others are not reported
+# At most this many readable ranges of a prefix are watched. Changes in further ones are not reported.
+RANGES_MAX: Final = 100
 
 _CHANGE: Final = b"event: change\ndata: {}\n\n"
 _LOST: Final = b"event: lost\ndata: {}\n\n"
 
 
 class _Source(Protocol):
-    """Collects changes. `has_ended`: the user may not see them any more."""
+    """Collects changes. `has_ended` becomes true when the user may no longer see them."""
 
     has_ended: bool
 
@@ -127,7 +128,7 @@ class _SubjectChanges:
             if self._unreadable_keys < KEYS_MAX:
                 return
             self._message = _LOST
-        # One message an interval is enough, and other changes need not be looked at.
+        # One message per interval is enough, so the listener is removed until the next `take`.
         self._console.catalog.remove_listener(self._subject, self._on_change)
 
     def take(self) -> bytes:
@@ -161,7 +162,8 @@ class _PrefixChanges:
             raise PermissionDenied()
         self._ranges = parts[:RANGES_MAX]
         self._commands = [builders.watch(*part) for part in self._ranges]
-        self._watchers: dict[int, Any] = {}  # by the index of their command, which is their tag; None while one opens
+        # The key is the watch's tag, which is the index of its command. The value is None while the watch opens.
+        self._watchers: dict[int, Any] = {}
         self._is_closed = self._is_lost = False
         self._changes: dict[bytes, tuple[str, Revision]] = {}
         self._open()
@@ -218,7 +220,7 @@ class _PrefixChanges:
             self._changes.clear()
 
     def on_progress(self, tag: int, revision: Revision) -> None:
-        """Not requested."""
+        """Do nothing, because progress is never requested."""
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
         """This member has no leader, or the permission was revoked."""

@@ -1,4 +1,4 @@
-"""Who has used how much: the sums of the job queues that the user may read."""
+"""The usage by tenant, summed over the job queues that the user may read."""
 
 import time
 from typing import Final
@@ -15,7 +15,7 @@ DAYS_MAX: Final = 366
 
 
 async def show(call: RouteCall) -> Json:
-    """The ranking of the tenants and the sums of each day, since the day on which it was `days` days ago."""
+    """The ranking of the tenants and the sums of each day, from `days` days ago until today."""
     text = call.query.get("days", str(DAYS))
     if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text) <= DAYS_MAX):
         raise InvalidRequest(f"days must be a number from 0 to {DAYS_MAX}, not {text!r}")

@@ -52,11 +52,12 @@ from raftkv.wire.commands import Command, prefix_range_end
 
 DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
-BY_ORDER: Final = b"order "  # begins a cursor that has the order number of a job, and not a revision
+BY_ORDER: Final = b"order "  # A cursor with this prefix holds the order number of a job instead of a revision.
 PAYLOAD_LISTED: Final = 120
-FOLLOWED_BYTES: Final = 64 * 1024  # the most new output of a log in one answer; the page asks every two seconds
+# One answer has at most this much new output of a log. The page polls every two seconds.
+FOLLOWED_BYTES: Final = 64 * 1024
 ACTIONS: Final = ("cancel", "retry", "release")
-RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
+RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # This explains the page's button.
 
 
 async def list_queues(call: RouteCall) -> Json:
@@ -71,7 +72,7 @@ async def list_queues(call: RouteCall) -> Json:
 
 
 async def _queue(call: RouteCall, name: bytes) -> Json | None:
-    """None for a key that only looks like that of a queue."""
+    """The row of a queue; None if the name's key only looks like that of a queue."""
     prefix = name + b"/"
     reads = [
         Range(prefix=prefix + table, limit=1, keys_only=True, counted=False) for table in (DOCUMENT_TABLE, b"i/", b"x/")
@@ -104,7 +105,10 @@ async def _count_other_states(call: RouteCall, prefix: bytes) -> dict[str, int]:
 
 
 async def _snapshot(call: RouteCall, prefix: bytes) -> tuple[Listing, Snapshot]:
-    """The index by state. It is saved in the background, which can take long after older clients."""
+    """The queue's listing, and a snapshot of its index by state.
+
+    The snapshot is saved in the background, because that can take long after older clients have changed jobs.
+    """
     listing = Listing(JobTable(call.kv, prefix), may_write=call.console.api.view.knows_leader)
     snapshot = await listing.repair.snapshot()
     await call.console.within(0, ("checkpoint", call.caller, prefix), partial(listing.repair.save, snapshot))
@@ -124,7 +128,8 @@ async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
 async def show_queue(call: RouteCall, queue_id: str) -> Json:
     """One queue.
 
-    Of jobs: whether it is paused, and the machines that are set aside because job after job fails there.
+    For a job queue, the answer also says whether it is paused, and which machines are set aside after repeated
+    failures.
     """
     name = _queue_of(queue_id)[1]
     found = await _queue(call, name)
@@ -151,7 +156,7 @@ def _queue_of(queue_id: str) -> tuple[str, bytes]:
 
 
 async def list_(call: RouteCall, queue_id: str) -> Json:
-    """The jobs: queued ones in the order in which they will run, others from the newest on."""
+    """The jobs: queued ones in the order in which they will run, all others newest first."""
     kind, name = _queue_of(queue_id)
     if kind == "queue":
         return await queue_items.list_(call, name)
@@ -170,7 +175,8 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
                 following = await _newest_in(call, prefix, found, state)
             else:
                 following = await _newest(call, prefix, found)
-        except TimeoutError:  # jobs that have an index of their own are known at once
+        # The order is not known yet. Running and queued jobs have their own indexes, so they can be listed at once.
+        except TimeoutError:
             following, is_complete = None, False
             for known in (RUNNING, QUEUED) if state is None else ():
                 await _indexed(call, prefix, found, known)
@@ -188,7 +194,7 @@ class _Page:
         self.state = state
         self.search = search
         self.rows: list[Json] = []
-        self._deadline = 0.0  # it begins with the first job
+        self._deadline = 0.0  # It is set when the first job is examined.
 
     @property
     def is_full(self) -> bool:
@@ -196,7 +202,8 @@ class _Page:
 
     def add(self, document: KeyValue) -> None:
         """Add the job of a document if it is wanted."""
-        may_be_wanted = self.state is None or self.state.encode() in document.value  # most need not be unpacked
+        # This substring test avoids unpacking most documents.
+        may_be_wanted = self.state is None or self.state.encode() in document.value
         self.add_job(_unpack(document) if may_be_wanted else None)
 
     def add_job(self, job: Job | None) -> None:
@@ -210,7 +217,7 @@ class _Page:
 
 
 def _unpack(document: KeyValue) -> Job | None:
-    """None if the key holds something else than a job."""
+    """The job in a document; None if the key holds something else."""
     try:
         return unpack_job(document)
     except (ValueError, TypeError, LookupError, AttributeError):
@@ -224,7 +231,8 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
     while True:
         index = await call.kv.range(start, end, limit=DOCUMENTS_READ, keys_only=True, counted=False)
         for entry in index.kvs:
-            job_id = entry.key[len(table) :].split(b"/", 2)[-1]  # behind priority and order in the index of queued jobs
+            # In the index of queued jobs, the id follows the priority and the order number.
+            job_id = entry.key[len(table) :].split(b"/", 2)[-1]
             document = await call.kv.get_kv(prefix + DOCUMENT_TABLE + job_id)
             if document is not None:
                 found.add(document)
@@ -243,12 +251,12 @@ def _cursor(number: bytes) -> int:
 
 
 async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
-    """As `_newest`, by the index by state. Raises TimeoutError."""
+    """Like `_newest`, but read from the index by state. Raises TimeoutError."""
     before = _cursor(call.after.removeprefix(BY_ORDER))
     index = await call.console.within(
         ORDER_TIMEOUT_S, ("states", call.caller, prefix), partial(_snapshot, call, prefix)
     )
-    if index is None:  # it catches up with older clients
+    if index is None:  # The index is still catching up with the changes of older clients.
         if call.after:
             raise TimeoutError
         return await _newest(call, prefix, found)
@@ -263,7 +271,7 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
 
 
 async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
-    """Add jobs from the one that was submitted last on. Returns where to continue.
+    """Add jobs, the most recently submitted first. Returns the cursor of the next page.
 
     Raises TimeoutError while their order is not known yet.
     """
@@ -271,7 +279,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # Not in a transaction: that sorts all jobs if the store changes while the member builds their order.
+        # This read is not a transaction. A transaction would sort all jobs if the store changes while the member builds
+        # their order.
         return range_result(await call.kv._read(wanted, False, None))
 
     async def read_newest(limit: int, before: int) -> RangeResult:
@@ -282,15 +291,16 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
             raise TimeoutError
         return documents
 
-    # The jobs of a batch have one create revision. Only all of them together can be sorted by their order numbers, and
-    # a page can end among them.
+    # All jobs of a batch have the same create revision, so the whole batch must be read to sort it by order number. A
+    # page can end within a batch. The next page then reads that revision again.
     before = created + 1 if last_order else created
     while True:
         limit = min(found.limit, DOCUMENTS_READ) + 1
         documents = await read_newest(limit, before)
         if documents.more and not _complete_revisions(documents):
             documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        complete = _complete_revisions(documents) or documents.kvs  # another program may create more keys at once
+        # The fallback is for another program that has created more keys in one revision than a batch can have.
+        complete = _complete_revisions(documents) or documents.kvs
         places = {(each.create_revision, order_of(each)): each for each in complete}
         for place in sorted(places, reverse=True):
             if place[1] != inf and (place[0] != created or place[1] < last_order):
@@ -303,7 +313,7 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
 
 
 def _complete_revisions(documents: RangeResult) -> Sequence[KeyValue]:
-    """The documents without those of the last create revision, if that may have more."""
+    """The documents, without those of the last create revision if the limit may have cut that revision short."""
     if not documents.more:
         return documents.kvs
     return [each for each in documents.kvs if each.create_revision != documents.kvs[-1].create_revision]
@@ -386,7 +396,8 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
     log = next((log for log in job.logs if log["path"] == call.body.get("path")), None)
     if log is None or type(offset) is not int or offset < 0:
         raise InvalidRequest("path must be that of one of the job's logs, and offset a number of bytes")
-    is_growing = await is_written(table, job.id, log)  # first, so that the read after the end gets all output
+    # This is checked before the read, so that a log reported as finished includes all its output.
+    is_growing = await is_written(table, job.id, log)
     try:
         wanted = Wanted(offset, span_bytes=FOLLOWED_BYTES if offset else PIECE_BYTES)
         piece = await fetch_piece(call.kv, prefix, log, wanted)

@@ -15,9 +15,10 @@ from raftkv.wire.commands import prefix_range_end
 VALUE_BYTES_MAX: Final = 256 * 1024
 PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
-# A page ends early when its values have so many bytes: they are read for their sizes.
+# A page ends early once its values add up to this size. The values are read only to show their sizes.
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-FOLDER_KEYS: Final = 4  # so many keys are read behind a folder: the first one is probably in the next folder
+# Only this many keys are read after a folder, because the first one is probably in the next folder.
+FOLDER_KEYS: Final = 4
 
 
 async def list_(call: RouteCall) -> Json:
@@ -41,7 +42,7 @@ async def list_(call: RouteCall) -> Json:
                 folder = _folder_of(kv.key, prefix, delimiter)
                 if folder is not None:
                     items.append({"folder": True, "key": readable(folder), "id": to_id(folder)})
-                    # Read on behind it, where the next folder may come.
+                    # The next read skips the rest of this folder.
                     following = start = prefix_range_end(folder)
                     if following == b"\0":
                         return page(items, None, await call.count(*parts))

@@ -1,8 +1,8 @@
 """Locks, semaphores and double barriers: who holds them, since when, and who waits.
 
 An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version
-0.1 do not mark its keys, so theirs is shown as a lock until a leader proclaims something else. A gate barrier is a
-single key, which nothing distinguishes from others.
+0.1 do not mark its keys, so their elections are shown as locks until a leader proclaims something else. A gate barrier
+is a single key, which nothing distinguishes from others.
 """
 
 import asyncio
@@ -48,14 +48,15 @@ async def list_(call: RouteCall) -> Json:
 
 
 def count_names(call: RouteCall, what: str) -> int | None:
-    """How many there are; None for a search, and for a user who may not read all keys."""
+    """The number of names in LOCKS or JOBS; None for a search, and for a user who may not read all keys."""
     is_open = may_read(call.console.api.service, call.caller, *ALL_KEYS)
     return call.console.catalog.count(what) if is_open and not call.query.get("search") else None
 
 
 async def find_names(call: RouteCall, names: Iterator[Name]) -> tuple[list[Name], Name | None]:
-    """The first names that the user may read and that contain `search`, and the one to continue behind; None at the
-    end.
+    """One page of the names that the user may read and that contain `search`.
+
+    Also returns the name after which the next page starts, or None at the end.
     """
     search, limit = call.query.get("search", "").encode().lower(), call.limit
     service, deadline = call.console.api.service, time.monotonic() + PAGE_S
@@ -87,7 +88,7 @@ def _name_of(key: bytes) -> Name:
 
 
 async def show(call: RouteCall, lock_id: str) -> Json:
-    """One of them, with its queue."""
+    """One lock, semaphore or barrier, with its queue."""
     name = _name_of(from_id(lock_id))
     found = await _summary(call, name, QUEUE_LISTED)
     if found is None:
@@ -97,7 +98,7 @@ async def show(call: RouteCall, lock_id: str) -> Json:
 
 
 async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTED) -> Json | None:
-    """None if it is not in use any more."""
+    """The row of a lock, semaphore or barrier; None if it is not in use any more."""
     read = {LOCK: _read_lock, SEMAPHORE: _read_semaphore, BARRIER: _read_barrier}[name.kind]
     try:
         holders, queue, waiting, figures = await read(call, name, entries_max)
@@ -113,7 +114,7 @@ async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTE
 
 
 async def _add_leases(call: RouteCall, items: Sequence[Json]) -> None:
-    """Say how long the leases of all holders last."""
+    """Add the remaining time of its lease to each holder."""
     holders = [holder for item in items for holder in item["holders"]]
     leases: dict[int, LeaseInfo] = {}
     with suppress(RaftKVError):  # the leader is not known, or does not answer
@@ -148,7 +149,8 @@ async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     held = [row for row, entry in zip(rows, order, strict=True) if entry.holds]
     waiting = [_waiter(row) for row, entry in zip(rows, order, strict=True) if not entry.holds]
     others = len(found.kvs) - len(entries)
-    # Leaders of older clients have no mark. Only leaders write their key again.
+    # Older clients do not mark the keys of an election. A version above 1 reveals one, because only a leader rewrites
+    # its key.
     is_election = any(kv.version > 1 or mark_of(kv.key) == CANDIDATE for kv in entries)
     kind = {"kind": ELECTION} if is_election else {}
     return held, waiting, max(0, found.count - others - len(held)), kind
@@ -191,7 +193,7 @@ async def _read_semaphore(call: RouteCall, name: Name, entries_max: int) -> _Par
 
 
 async def _read_barrier(call: RouteCall, name: Name, entries_max: int) -> _Parts:
-    """Participants hold it once all of them have entered."""
+    """Read a double barrier. Its participants are shown as waiters until all have entered, and then as holders."""
     found = await call.kv.range(prefix=name.prefix + b"m/", limit=entries_max, sort_by="create")
     is_open = await call.kv.get_kv(name.prefix + b"ready") is not None
     rows = [
@@ -205,7 +207,8 @@ async def _read_barrier(call: RouteCall, name: Name, entries_max: int) -> _Parts
         }
         for kv in found.kvs
     ]
-    expected = found.kvs[0].key[len(name.prefix + b"m/") :].split(b"-")[2:] if found.kvs else []  # not of version 0.1.0
+    # The key ends with the number of participants, except for clients of version 0.1.0.
+    expected = found.kvs[0].key[len(name.prefix + b"m/") :].split(b"-")[2:] if found.kvs else []
     figures = {"capacity": int(expected[0]), "used": found.count} if expected else {}
     if is_open:
         return rows, [], 0, figures

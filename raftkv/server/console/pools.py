@@ -61,7 +61,10 @@ async def show(call: RouteCall, pool_id: str) -> Json:
 
 
 async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
-    """Add shares and latest starts, which a listing lacks: to the first request of each tenant, then to the next."""
+    """Add the shares and latest start times, which a listing lacks, to at most EXPLAINED_MAX requests.
+
+    The first request of each tenant is explained before the others.
+    """
     firsts: dict[str, PoolRequest] = {}
     for request in waiting:
         firsts.setdefault(request.tenant, request)

@@ -37,7 +37,7 @@ async def show(call: RouteCall, run_id: str) -> Json:
 
 
 async def _since(call: RouteCall, run: RendezvousRun) -> float | None:
-    """When the job of torchrun, or the round of another run, began."""
+    """The Unix time at which the job began for torchrun and torchft, or the round for other runs."""
     if run.kind == TORCHRUN:
         key = STATE_PREFIX + run.run.encode()
     else:

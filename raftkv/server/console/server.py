@@ -26,13 +26,13 @@ CATCH_UP_TIMEOUT_S: Final = 1.0
 
 Route: TypeAlias = Callable[..., Awaitable[Json]]
 
-# By the path below API. They need no login.
+# The routes that need no login, by their path below API.
 SESSION_ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "session": {"GET": BrowserSession.describe},
     "login": {"POST": BrowserSession.log_in},
     "logout": {"POST": BrowserSession.log_out},
 }
-# By the path below API. A star stands for any one part.
+# The other routes, by their path below API. A star matches any one path segment.
 ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "cluster": {"GET": cluster.show},
     "charts": {"GET": cluster.charts},
@@ -101,7 +101,7 @@ class Console:
         return json_response(await route(call, *parts) | {"stale": call.is_stale})
 
     async def _begin(self, request: web.BaseRequest, caller: Caller, body: Json) -> RouteCall:
-        """Raises NoQuorum for a change that cannot be carried out."""
+        """Catch up with the leader and make the RouteCall. Raises NoQuorum for a change if catching up fails."""
         is_change, is_stale = request.method == "POST", not await self._catch_up()
         if is_change and is_stale:
             raise NoQuorum("this member cannot reach a majority of the cluster, so nothing can be changed here")
@@ -109,7 +109,7 @@ class Console:
         return RouteCall(self._state, caller, request.query, body, is_stale, kv)
 
     async def _catch_up(self) -> bool:
-        """Apply everything that was acknowledged before. False: this member has no leader, or no majority."""
+        """Wait until all acknowledged writes are applied here. Returns False without a leader or a majority."""
         if not self._state.api.view.knows_leader:
             return False
         try:

@@ -1,4 +1,4 @@
-"""Who asks, and whether a change was meant: login cookie, change token.
+"""Identifies the user of a request by the login cookie, and prevents cross-site request forgery with a change token.
 
 A browser that is logged in has a token of the etcd API as its cookie, so that the login holds on every member. Every
 other browser has a random cookie. A change must carry the change token, which is derived from the cookie: pages of
@@ -43,7 +43,8 @@ class BrowserSession:
             return at_address(ANONYMOUS, self._address)
         authorization = self._request.headers.get("Authorization")
         if self._has_login:
-            # It comes first: a proxy with a login of its own sends its header with every request.
+            # The cookie takes precedence, because a proxy with its own login sends an Authorization header with every
+            # request.
             try:
                 return await self._check(f"Bearer {self._cookie}")
             except RaftKVError:
@@ -85,7 +86,7 @@ class BrowserSession:
         view, access = self._api.view, self._api.service.access
         user = await self._user()
         if user is None and self._has_login and common_name_of(self._request.transport):
-            # That login has ended. Without its cookie, the certificate counts again.
+            # That login has ended. The cookie is replaced, so that the client certificate identifies the user again.
             self._set_cookie(secrets.token_urlsafe(24))
             user = await self._user()
         status = view.status()
@@ -107,7 +108,7 @@ class BrowserSession:
             return None
 
     async def log_in(self, body: Json) -> Json:
-        """Raises AuthFailed and other errors."""
+        """Log in with the user and password in `body`, and set the cookie. Raises AuthFailed and other errors."""
         user, password = body.get("user"), body.get("password")
         if not isinstance(user, str) or not isinstance(password, str):
             raise InvalidRequest("a login needs user and password as text")

@@ -9,7 +9,7 @@ from raftkv.server.api.reports import MemberReports
 from raftkv.server.console.catalog import Catalog
 from raftkv.server.console.celery_prefixes import CeleryPrefixes
 
-SLOW_MAX: Final = 50  # so many reads go on when nobody waits for them any more
+SLOW_MAX: Final = 50  # At most this many slow reads keep running after their requests have stopped waiting.
 
 T = TypeVar("T")
 
@@ -36,9 +36,10 @@ class ConsoleState:
         self._slow: dict[Hashable, asyncio.Task[Any]] = {}
 
     async def within(self, timeout_s: float, name: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T | None:
-        """The result of `work`, or None if it takes longer: the first read of a long list builds an index.
+        """The result of `work`, or None if it takes longer than `timeout_s`.
 
-        It goes on then, and the next call with the same name waits for its result.
+        The first read of a long list is slow, because it builds an index. After a timeout the work keeps running, and
+        the next call with the same `name` waits for its result.
         """
         task = self._slow.get(name)
         if task is None:
@@ -55,6 +56,6 @@ class ConsoleState:
 
 
 def _ignore_error(task: asyncio.Task[Any]) -> None:
-    """The next request finds out by itself."""
+    """Retrieve the exception, so that asyncio does not log it. The next request runs the work again."""
     if not task.cancelled():
         task.exception()

@@ -26,14 +26,14 @@ JOBS_LISTED: Final = 200
 
 @dataclass
 class _Machine:
-    """What the queues say about one machine. The tables are by the name of the queue."""
+    """What the queues say about one machine. `workers` and `drains` are keyed by queue name."""
 
     name: str
     workers: dict[bytes, list[Worker]] = field(default_factory=dict)
     drains: dict[bytes, DrainedMachine] = field(default_factory=dict)
     resources: dict[str, Any] = field(default_factory=dict)
     records: dict[str, MachineRecord] = field(default_factory=dict)
-    """By the name of the worker. Only `job work` counts what its jobs use, and it tells all its queues the same."""
+    """The resource records by worker name. Only `job work` writes one, and it writes the same to all its queues."""
 
     @property
     def queues(self) -> list[bytes]:
@@ -77,7 +77,7 @@ async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
     catalog, machines = call.console.catalog, dict[str, _Machine]()
     is_complete = await catalog.open(JOBS)
     for queue in catalog.queues_of_machines():
-        await asyncio.sleep(0)  # a read of this member's own state does not let other requests go on
+        await asyncio.sleep(0)  # Reads of the local state never yield, so this lets other requests run.
         if not may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix)):
             continue
         table = JobTable(call.kv, queue.prefix)
@@ -148,7 +148,7 @@ def _queue_row(machine: _Machine, queue: bytes) -> Json:
 
 
 async def _find(call: RouteCall, machine_id: str) -> _Machine:
-    """Raises KeyNotFound."""
+    """The machine with this id. Raises KeyNotFound."""
     name = from_id(machine_id)
     machine = (await _read_all(call))[0].get(name.decode(errors="replace"))
     if machine is None:
