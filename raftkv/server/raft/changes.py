@@ -1,10 +1,10 @@
 """Membership changes (chapter 4): which configuration follows a change, and when a change is refused.
 
-A change that touches at most one vote goes in one step, because majorities before and after it overlap (4.2); any other
-goes through a joint configuration (4.3), which the leader leaves by itself. A change is refused before anything is
-appended if it would stop commitment: a vote for a member that lags or whose disk is full or stalled (4.2.1), or a
-quorum of members that do not answer. The leader may be removed. It steps down once that is committed (4.2.2); to avoid
-the election, transfer leadership first.
+A change of at most one voter takes one step, because the majorities before and after it overlap (4.2). Any other change
+goes through a joint configuration (4.3), which the leader leaves automatically. The leader refuses a change before
+appending it if it would stop commits: a promotion of a member that lags or whose disk is full or stalled (4.2.1), or a
+quorum that needs unresponsive members. The leader itself may be removed. It steps down once that is committed (4.2.2);
+to avoid the election, transfer leadership first.
 """
 
 from dataclasses import dataclass
@@ -34,9 +34,9 @@ _NONE: frozenset[NodeId] = frozenset()
 class Change:
     """What a change does. Each member appears at most once."""
 
-    learn: frozenset[NodeId] = _NONE  # new members, without a vote
-    promote: frozenset[NodeId] = _NONE  # learners that get one
-    demote: frozenset[NodeId] = _NONE  # voters that become learners
+    learn: frozenset[NodeId] = _NONE  # New members, which join as learners.
+    promote: frozenset[NodeId] = _NONE  # Learners that become voters.
+    demote: frozenset[NodeId] = _NONE  # Voters that become learners.
     remove: frozenset[NodeId] = _NONE
 
     def member_ids(self) -> list[NodeId]:
@@ -44,9 +44,9 @@ class Change:
 
 
 def next_configuration(now: Configuration, change: Change, name_of: Callable[[NodeId], str] = str) -> Configuration:
-    """What follows on a configuration that is not joint.
+    """Return the configuration that results from applying `change` to `now`, which must not be joint.
 
-    Raises MembershipRefused for a change that makes no sense on it.
+    Raises MembershipRefused if the change is not valid for that configuration.
     """
     assert not now.voters_outgoing, "a joint configuration is left before the next change (4.3)"
     _check_sense(now, change, name_of)
@@ -56,7 +56,8 @@ def next_configuration(now: Configuration, change: Change, name_of: Callable[[No
         raise QuorumWouldBeLost("the change would leave no voting member")
     if len(voters ^ now.voters) <= 1:
         return Configuration(voters, learners=learners | change.demote)
-    # A demoted voter counts in the outgoing half until that is left, and no member is voter and learner at once.
+    # A demoted voter stays in the outgoing half until the joint configuration is left. It becomes a learner only then,
+    # because no member is a voter and a learner at once.
     return Configuration(voters, now.voters, learners, change.demote, auto_leave=True)
 
 
@@ -80,8 +81,8 @@ def _check_sense(now: Configuration, change: Change, name_of: Callable[[NodeId],
 def check(state: "State", change: Change, *, force: bool) -> Configuration:
     """The configuration that this leader may append for the change.
 
-    `force`: even if too few of its members answer for a quorum. Raises NotLeader, also during a transfer,
-    MembershipBusy, and MembershipRefused.
+    `force` allows the change even if too few members of the new configuration answer to form a quorum. Raises NotLeader
+    (also during a leadership transfer), MembershipBusy or MembershipRefused.
     """
     if not state.is_leader:
         raise NotLeader
@@ -119,9 +120,9 @@ def _check_caught_up(state: "State", node_id: NodeId) -> None:
 def _check_quorum(state: "State", following: Configuration) -> None:
     """The members that answer must be able to commit in the new configuration, and in the joint one before it.
 
-    A member that is being probed does not count: its connection broke, perhaps less than an election timeout ago. A
-    member that had no time yet to answer this leader is unknown: then the change is refused as busy, not because the
-    quorum would be lost.
+    A member in the probe state does not count: its connection broke, perhaps less than an election timeout ago. The
+    state of a member that has had no time to answer this leader is unknown. If the quorum depends on such a member, the
+    error is MembershipBusy instead of QuorumWouldBeLost.
     """
     active = {peer: follower for peer, follower in state.progress.items() if state.is_active(follower)}
     present = {state.node_id} | {peer for peer, follower in active.items() if follower.state != PROBE}

@@ -1,4 +1,4 @@
-"""Settings of the consensus core and what it is started from. Times are in ticks: the core owns no clock."""
+"""The settings and the initial state of the consensus core. Times are in ticks, because the core has no clock."""
 
 from dataclasses import dataclass, field
 from typing import Any, Callable
@@ -9,7 +9,7 @@ from raftkv.server.raft.messages import Configuration, Entry, HardState
 
 
 def no_trace(text: str, **values: Any) -> None:
-    """Nobody follows what the core decides."""
+    """The default trace callback, which discards the message."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -21,21 +21,22 @@ class RaftConfig:
 
     node_id: NodeId
     heartbeat_ticks: int = 4
-    election_timeout_ticks: int = 40  # the drawn timeout lies in [this, 2 * this)
+    election_timeout_ticks: int = 40  # The randomized timeout lies in [this, 2 * this).
     tick_ms: Milliseconds = 25
     pre_vote: bool = True
     check_quorum: bool = True
-    fast_failover: bool = True  # pre-vote when the connection from the leader was reset, in turns of a heartbeat
+    # Followers start a pre-vote when the connection from the leader is reset, one heartbeat interval apart.
+    fast_failover: bool = True
     lease_reads: bool = False
-    clock_ms: Callable[[], Milliseconds] | None = None  # monotonic; only lease reads ask it, when serving
-    clock_drift_percent_max: int = 10  # a lease is shortened by this much
-    snapshot_bytes_per_tick: int = 0  # sent to all followers together; 0: no bound
+    clock_ms: Callable[[], Milliseconds] | None = None  # A monotonic clock. Only lease reads use it.
+    clock_drift_percent_max: int = 10  # The leader lease is shortened by this percentage.
+    snapshot_bytes_per_tick: int = 0  # The budget for all followers together. 0 means no limit.
     limits: Limits = field(default_factory=lambda: DEFAULT_LIMITS)
-    name_of: Callable[[NodeId], str] = str  # of a member, for refusals
+    name_of: Callable[[NodeId], str] = str  # Returns a member's name for error messages.
     trace: Callable[..., None] = no_trace
-    """Called for rare decisions: text for %-formatting, and its values.
+    """Called on infrequent decisions with a %-format string and its values.
 
-    `peer`, `leader`, `vote` and `voters` are ids of members.
+    The values `peer`, `leader`, `vote` and `voters` are member ids.
     """
 
     def __post_init__(self) -> None:
@@ -46,13 +47,17 @@ class RaftConfig:
 
 @dataclass(slots=True, kw_only=True)
 class SavedState:
-    """What survived a restart: from the journal, and from the state machine's own durable applied index."""
+    """The state recovered after a restart, from the journal and from the state machine's durable applied index."""
 
     hard_state: HardState = field(default_factory=HardState)
-    log_start_index: Index = 0  # entries up to here are gone (compacted, or in a snapshot); its term is known
+    # Entries up to this index are compacted or covered by a snapshot. The term of the last one is still known.
+    log_start_index: Index = 0
     log_start_term: Term = 0
-    entries: list[Entry] = field(default_factory=list)  # log_start_index + 1 ... without gaps
-    configuration: Configuration  # as of log_start_index, or the initial one; newer ones are found in the entries
-    applied_index: Index = 0  # durable in the state machine; at least log_start_index
-    lacks_before: Term = 0  # the log may lack entries that this member acknowledged, all of them of earlier terms
-    lacks_store: bool = False  # the state machine is lost, and the log does not go back to its beginning
+    entries: list[Entry] = field(default_factory=list)  # Contiguous entries from log_start_index + 1.
+    # The configuration at log_start_index, or the initial one. Newer configurations are in `entries`.
+    configuration: Configuration
+    applied_index: Index = 0  # The last index that is durable in the state machine. It is at least log_start_index.
+    # If not 0, the log may lack entries that this member acknowledged. All of them have a term below this one.
+    lacks_before: Term = 0
+    # The state machine is lost, and the log is compacted, so replaying it cannot rebuild the state.
+    lacks_store: bool = False

@@ -1,8 +1,8 @@
-"""Configurations in the log (chapter 4): their encoding, and which one counts.
+"""Configurations in the log (chapter 4): their encoding, and which one is in effect.
 
-A configuration takes effect when its entry is appended, not when it is committed (4.1), so a truncated entry takes its
-configuration back. `History` therefore remembers the configurations of the entries that are still in the log and the
-one before them. The requests that make new configurations are in changes.py.
+A configuration takes effect when its entry is appended, not when it is committed (4.1). Truncating the entry therefore
+rolls the configuration back. For this, `History` keeps the configurations that are still in the log and the one before
+them. changes.py handles the requests that create new configurations.
 """
 
 from typing import TYPE_CHECKING, Final, Sequence
@@ -61,7 +61,7 @@ def leave_joint(configuration: Configuration) -> Configuration:
 
 
 class History:
-    """The configurations of the log, oldest first; the last one counts."""
+    """The configurations in the log, oldest first. The last one is in effect."""
 
     __slots__ = ("_entries",)
 
@@ -84,7 +84,7 @@ class History:
         return [configuration for _, configuration in entries[first:]]
 
     def at(self, index: Index) -> Configuration:
-        """The one that counted when the log ended at `index`, which is held or the last compacted one."""
+        """The configuration in effect at `index`, which must be in the log or be the last compacted index."""
         return next((configuration for i, configuration in reversed(self._entries) if i <= index), self._entries[0][1])
 
     def append(self, index: Index, configuration: Configuration) -> None:
@@ -92,7 +92,7 @@ class History:
         self._entries.append((index, configuration))
 
     def truncate_from(self, index: Index) -> bool:
-        """Entries from `index` on are gone. True when another configuration counts now."""
+        """Drop the configurations from `index` on. Returns True if this changed the configuration in effect."""
         before = len(self._entries)
         while self._entries[-1][0] >= index:
             self._entries.pop()
@@ -100,12 +100,12 @@ class History:
         return len(self._entries) != before
 
     def compact(self, index: Index) -> None:
-        """Entries up to `index` are committed and gone; the configuration as of `index` stays."""
+        """Forget the configurations up to the compacted `index`, except for the one in effect at `index`."""
         while len(self._entries) > 1 and self._entries[1][0] <= index:
             del self._entries[0]
 
     def restore(self, index: Index, configuration: Configuration, *, suffix_kept: bool) -> None:
-        """A snapshot brings the configuration as of `index`; those of a kept suffix stay on top of it."""
+        """Adopt a snapshot's configuration at `index`. Later configurations stay if the log suffix is kept."""
         kept = [item for item in self._entries if item[0] > index] if suffix_kept else []
         self._entries = [(index, configuration), *kept]
 
@@ -125,15 +125,14 @@ def on_truncated(state: "State", index: Index) -> None:
 
 
 def adopt_latest(state: "State") -> None:
-    """Act by the latest configuration of the log: whom to count, whom to send to."""
+    """Put the latest configuration of the log into effect. A leader also updates the set of its followers."""
     configuration = state.history.latest
     state.configuration, state.configuration_index = configuration, state.history.latest_index
     state.has_effects = True
     if not state.is_leader:
         return
-    state.reads.lease_until_ms = (
-        0  # the members that promised may be no majority any more; the next round renews the lease (6.4.1)
-    )
+    # The members that granted the lease may no longer be a majority. The next round renews it (6.4.1).
+    state.reads.lease_until_ms = 0
     members = configuration.members()
     for node_id in [peer for peer in state.progress if peer not in members]:
         del state.progress[node_id]

@@ -34,7 +34,7 @@ class SendSnapshotChunk:
     snapshot: SnapshotMeta
     offset: int
     size_max: int
-    term: Term = 0  # the message carries it; a chunk that is sent late must not speak for a later term
+    term: Term = 0  # The term for the message. A chunk that is sent late must not carry a later term.
 
 
 @dataclass(slots=True)
@@ -57,24 +57,29 @@ class RoleChange:
     role: str  # follower, pre_candidate, candidate, leader, learner
     term: Term
     leader: NodeId
-    keeps_leader: bool = False  # the same leader in the same term, as when a learner is promoted
+    keeps_leader: bool = False  # True if the leader and the term are unchanged, as when a learner is promoted.
 
 
 @dataclass(slots=True)
 class Effects:
-    """What to do after one batch of inputs. Empty lists and None mean nothing."""
+    """The work that results from one batch of inputs. An empty list or None means that there is nothing to do."""
 
-    save_id: int = 0  # of this batch, larger than all before; 0: nothing to save or to send after a save
+    # The id of this batch's save, larger than all earlier ids. 0 means nothing to save or to send after a save.
+    save_id: int = 0
     send_now: list[Message] = field(default_factory=list)
-    restored: SnapshotMeta | None = None  # the log was replaced by this snapshot; `entries` follow it
-    hard_state: HardState | None = None  # changed: must be durable before anything in send_after_save leaves
-    entries: list[Entry] = field(default_factory=list)  # entries[0].index may be <= the last: the suffix is replaced
+    restored: SnapshotMeta | None = None  # This snapshot replaced the log. `entries` follow it.
+    # The new hard state. It must be durable before anything in `send_after_save` is sent.
+    hard_state: HardState | None = None
+    # If the log already has the index of entries[0], these entries replace the log from that index on.
+    entries: list[Entry] = field(default_factory=list)
     send_after_save: list[Message] = field(default_factory=list)
-    committed: list[Entry] = field(default_factory=list)  # newly committed, in order, each exactly once
+    # Newly committed entries, in order. Each is delivered exactly once.
+    committed: list[Entry] = field(default_factory=list)
     reads: list[ReadReady] = field(default_factory=list)
-    reads_failed: list[int] = field(default_factory=list)  # contexts that cannot be confirmed
+    reads_failed: list[int] = field(default_factory=list)  # The contexts of reads that cannot be confirmed.
     role_change: RoleChange | None = None
-    need_snapshot: bool = False  # a follower needs entries that are compacted, and no snapshot is offered
+    need_snapshot: bool = False  # A follower needs compacted entries, and no snapshot is offered.
     snapshot_chunks: list[SendSnapshotChunk] = field(default_factory=list)
-    received_chunks: list[InstallSnapshot] = field(default_factory=list)  # store them, then Raft.on_chunk_stored
+    # The caller stores these chunks and then calls `Raft.on_chunk_stored`.
+    received_chunks: list[InstallSnapshot] = field(default_factory=list)
     digests: list[PeerDigest] = field(default_factory=list)

@@ -31,7 +31,7 @@ FROM_LEADERS: Final = frozenset({AppendEntries, Heartbeat, InstallSnapshot})
 def check_term(state: State, message: Message) -> bool:
     """Compare a message's term with this member's, and enter a newer one (3.3).
 
-    False: the message is not processed further.
+    Returns False if the message must not be processed further.
     """
     if message.term == state.term:
         return True
@@ -57,7 +57,7 @@ def _check_newer_term(state: State, message: Message) -> bool:
         if message.pre_vote:
             return True
     elif isinstance(message, RequestVoteResponse) and message.pre_vote and message.granted:
-        return True  # it echoes the requested term, which no member has entered yet
+        return True  # A granted pre-vote echoes the requested term, which no member has entered yet.
     state.trace("entering term %(term)d, in which %(peer)s is", term=message.term, peer=message.source)
     state.become_follower(message.term, message.source if kind in FROM_LEADERS else NO_NODE)
     return True
@@ -90,11 +90,11 @@ def tick(state: State) -> None:
     if state.lacks_store:
         state.timeouts_waited += 1
     if state.leader != NO_NODE or state.role != FOLLOWER or state.lacks_store:
-        state.become_follower(state.term, NO_NODE)  # it starts no election, but notices that the leader failed
+        state.become_follower(state.term, NO_NODE)  # This member starts no election, but it forgets the failed leader.
 
 
 def begin_shutdown(state: State) -> None:
-    """Start no election from now on. One in this term goes on: others may have voted for this member already."""
+    """Start no further election. A running election continues, because this member may already have votes."""
     state.is_stopping = True
     if state.role == PRE_CANDIDATE:
         state.become_follower(state.term, NO_NODE)
@@ -125,8 +125,8 @@ def _start_election(state: State, *, transfer: bool) -> None:
     state.become_candidate()
     log = state.log
     for voter in _other_voters(state):
-        # Sent only once the own vote is durable: after a restart this member must not vote for another one in this term
-        # (3.8).
+        # The request is sent only once this member's vote for itself is durable. After a restart it must not vote for
+        # another member in this term (3.8).
         state.effects.send_after_save.append(
             RequestVote(state.term, state.node_id, voter, log.last_index, log.last_term, transfer=transfer)
         )
@@ -147,18 +147,18 @@ def _other_voters(state: State) -> list[NodeId]:
 
 
 def on_request_vote(state: State, message: RequestVote) -> None:
-    """Grant at most one vote per term, and only to a log that is as complete as the own (3.4, 3.6.1).
+    """Grant at most one vote per term, and only if the candidate's log is at least as up to date (3.4, 3.6.1).
 
-    Learners vote when asked: they may have been promoted without knowing it yet. A member whose log was damaged does
-    not vote, because it cannot tell which logs are as complete as the own one was.
+    Learners vote when asked, because they may have been promoted without knowing it yet. A member whose log was damaged
+    does not vote, because it cannot compare the candidate's log with the entries that it has lost.
     """
     source = message.source
     is_free = state.vote == source or (state.vote == NO_NODE and state.leader == NO_NODE)
     is_ahead = message.pre_vote and message.term > state.term
     is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if state.is_timeout_shortened and message.pre_vote:
-        # Another voter has its turn after the reset. If it can win, wait a turn longer; if not, this member's turn
-        # comes sooner.
+        # Another voter has started its pre-vote after a connection reset. If it can win, this member delays its own
+        # campaign by one heartbeat interval. If not, this member campaigns one interval sooner.
         state.election_timeout += state.config.heartbeat_ticks if is_up_to_date else -state.config.heartbeat_ticks
     if not (is_free or is_ahead) or not is_up_to_date or state.lacks_before:
         _refuse_vote(state, message)
@@ -203,7 +203,7 @@ def on_request_vote_response(state: State, message: RequestVoteResponse) -> None
 
 
 def on_own_vote_saved(state: State) -> None:
-    """The own vote is durable, so it counts."""
+    """Count the candidate's vote for itself, which is now durable."""
     assert state.role == CANDIDATE, "only a candidate counts votes (3.4)"
     assert state.vote == state.node_id, "a candidate votes for itself (3.4)"
     state.votes[state.node_id] = True
@@ -218,12 +218,12 @@ def _count_votes(state: State) -> None:
         _start_election(state, transfer=False)
     elif result == VOTE_WON and state.votes.get(state.node_id):
         state.become_leader()
-        # An entry of the new term, so that everything before it commits and reads may be served (3.6.2, 6.4).
+        # The no-op entry of the new term commits all earlier entries and allows reads to be served (3.6.2, 6.4).
         replication.append(state, ENTRY_NOOP, b"")
 
 
 def on_peer_connected(state: State) -> None:
-    """The first election: a cluster that never had a leader does not wait an election timeout for one.
+    """Speed up the first election: a cluster that never had a leader does not wait for an election timeout.
 
     Its voters take turns in the order of their ids, a heartbeat interval apart, so that they do not split the votes.
     """
@@ -237,11 +237,12 @@ def on_peer_connected(state: State) -> None:
 def on_peer_reset(state: State, peer: NodeId) -> None:
     """Fast failover: the connection from the leader was reset, so its process has probably ended.
 
-    This member forgets its contact with the leader, both for granting votes and for starting an election, and starts
-    one, once per reset. If the leader still works, the election fails in the pre-vote, because the others still have
-    contact. All members see the reset at the same time. If they started together they would split the votes and lose a
-    whole election timeout, so they take turns, a heartbeat interval apart, which is longer than an election takes. A
-    pre-vote request that came just before the reset is answered now.
+    This member forgets its contact with the leader, so it may grant votes. It starts one election per reset. If the
+    leader still works, the pre-vote fails, because the other members still have contact with it.
+
+    All followers see the reset at the same time. If they campaigned together, they would split the vote and lose an
+    election timeout. So they take turns, one heartbeat interval apart, which is longer than an election takes. A
+    pre-vote request that arrived just before the reset is answered now.
     """
     if not state.config.fast_failover or state.role != FOLLOWER or state.leader != peer:
         return
@@ -258,7 +259,7 @@ def on_peer_reset(state: State, peer: NodeId) -> None:
 
 
 def _answer_early_pre_vote(state: State) -> None:
-    """Process the ignored pre-vote request as if it arrived now. Any message may be delayed."""
+    """Process the ignored pre-vote request as if it arrived now. This is safe because Raft tolerates delays."""
     early, state.early_pre_vote = state.early_pre_vote, None
     if early is None:
         return
@@ -270,7 +271,7 @@ def _answer_early_pre_vote(state: State) -> None:
 def _turn_after_leader(state: State, leader: NodeId) -> int:
     """The number of voters between the leader and this member in a ring of ids.
 
-    The previous leader, which may lag, comes late.
+    The ring starts after the leader, so the leader before that one, whose log may lag, gets a late turn.
     """
 
     def distance(node_id: NodeId) -> tuple[bool, NodeId]:

@@ -1,9 +1,9 @@
-"""The log in memory (3.5): the entries after `start_index`, and how far they are on their way to the disk.
+"""The in-memory log (3.5): the entries after `start_index`, and how many of them are durable.
 
-Everything up to `start_index` is compacted; its term is still known, because a leader has to name it in the first
-AppendEntries after it. The journal is given the entries after `journaled_index`; `durable_index` is what it has
-reported as saved. A save that is still running when its entries are replaced proves less than it did: only what lies
-before the replaced suffix. No knowledge of roles, votes or peers lives here.
+Everything up to `start_index` is compacted. The term of that index is kept, because a leader needs it for the first
+AppendEntries after it. The entries after `journaled_index` have not been handed to the journal yet. `durable_index` is
+the last index that the journal has reported as saved. If entries are replaced while their save is running, that save
+counts only for the entries before the replaced suffix. This file knows nothing about roles, votes or peers.
 """
 
 from bisect import bisect_right
@@ -29,7 +29,7 @@ def _term_of_entry(entry: Entry) -> Term:
 
 @dataclass(slots=True)
 class PendingSave:
-    """A save that the journal was given and has not reported yet: what it will prove."""
+    """A save that the journal has not finished yet. The fields say what will be durable once it has."""
 
     save_id: int
     last_index: Index
@@ -92,7 +92,7 @@ class RaftLog:
         """
         assert first > self.start_index, "compacted entries cannot be read (5.1)"
         if first == last == self.last_index and at_least_one:
-            newest = self._entries[-1]  # the usual case: one new entry per batch
+            newest = self._entries[-1]  # The usual case is one new entry per batch.
             return [newest], len(newest.data) + ENTRY_OVERHEAD_BYTES
         entries: list[Entry] = []
         size_bytes = 0
@@ -106,7 +106,7 @@ class RaftLog:
         return entries, size_bytes
 
     def last_index_not_after(self, index: Index, term: Term) -> Index:
-        """The last position at or before `index` whose term is at most `term`: where two logs can still agree (3.5).
+        """The last index at or before `index` whose term is at most `term`. Two logs can agree only up to it (3.5).
 
         Terms never decrease along a log, so this skips whole terms at a time. Stops at `start_index`.
         """
@@ -116,7 +116,7 @@ class RaftLog:
         return self.start_index + bisect_right(self._entries, term, hi=position, key=_term_of_entry)
 
     def first_retained_index(self, entries_max: int, bytes_max: int) -> Index:
-        """The first of the newest entries that stay within both bounds; `last_index + 1` when none does."""
+        """The first index of the longest log suffix within both limits, or `last_index + 1` if that suffix is empty."""
         count, held_bytes = len(self._entries), self.held_bytes
         position = 0
         while position < count and (count - position > entries_max or held_bytes > bytes_max):
@@ -171,11 +171,11 @@ class RaftLog:
 
     @property
     def end(self) -> str:
-        """The position of the last entry, for people."""
+        """The index and term of the last entry, formatted for log messages."""
         return position(self.last_index, self.last_term)
 
     def take_unjournaled(self) -> list[Entry]:
-        """The entries that the journal has not been given; counts them as given."""
+        """Return the entries that were not yet handed to the journal, and mark them as handed over."""
         if self.journaled_index == self.last_index:
             return []
         assert self.start_index <= self.journaled_index < self.last_index, "the journal follows the log"
@@ -184,14 +184,14 @@ class RaftLog:
         return entries
 
     def save_started(self, save_id: int, term: Term, vote: NodeId) -> None:
-        """The journal is given all that is unsaved under this id, hard state included."""
+        """Record that the save `save_id` covers the hard state and all entries handed to the journal so far."""
         assert not self._saves or save_id > self._saves[-1].save_id, "save ids grow"
         self._saves.append(PendingSave(save_id, self.journaled_index, term, vote))
 
     def save_finished(self, save_id: int) -> PendingSave | None:
         """The journal reports a save; the saves before it are durable too.
 
-        Returns the last of them, None if none ran.
+        Returns the last of the finished saves, or None if none was pending.
         """
         last: PendingSave | None = None
         while self._saves and self._saves[0].save_id <= save_id:
@@ -201,7 +201,7 @@ class RaftLog:
         return last
 
     def _forget_saved_after(self, index: Index) -> None:
-        """Saves that run or are done prove nothing any more about what lay after `index`."""
+        """Stop counting the entries after `index` as saved, for both running and finished saves."""
         self.journaled_index = min(self.journaled_index, index)
         self.durable_index = min(self.durable_index, index)
         for save in self._saves:
@@ -209,5 +209,5 @@ class RaftLog:
 
 
 def position(index: Index, term: Term) -> str:
-    """The position of an entry, for people."""
+    """Format an index and a term for log messages."""
     return f"{index} (term {term})"

@@ -31,9 +31,9 @@ class Entry:
 
 @dataclass(slots=True)
 class HardState:
-    """What must be durable before a vote or an acknowledgement leaves (3.3, figure 3.1).
+    """The state that must be durable before a vote or an acknowledgement is sent (3.3, figure 3.1).
 
-    `commit` is a hint, see 3.8.
+    `commit` is only a hint (3.8).
     """
 
     term: Term = 0
@@ -42,12 +42,12 @@ class HardState:
 
 
 NO_SNAPSHOT = 0
-"""The id of no snapshot. A follower that has lost its store answers a heartbeat with it, to be sent one."""
+"""The id that names no snapshot. A follower that has lost its store sends it after a heartbeat to request one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members that count, as of one entry of the log.
+    """The voters and learners of the cluster, as of one log entry.
 
     `voters_outgoing` is empty unless the configuration is joint (4.3): then both majorities are needed. Learners
     receive entries and never vote (4.2.1). `learners_next` are outgoing voters that become learners when the joint one
@@ -67,23 +67,22 @@ class Configuration:
 
 @dataclass(slots=True)
 class SnapshotMeta:
-    """Names one snapshot: the state up to and including `index` (chapter 5), its configuration, and its bytes'
-    checksum.
-    """
+    """Describes one snapshot of the state up to and including `index` (chapter 5)."""
 
     index: Index
     term: Term
     configuration: Configuration
     size_bytes: int = 0
     checksum: int = 0  # CRC-32 (zlib) of the whole file
-    snapshot_id: int = 0  # drawn by the sender; a transfer resumes only within one id
+    snapshot_id: int = 0  # The sender picks the id. A transfer resumes only with the same id.
 
 
 @dataclass(slots=True)
 class RequestVote:
-    """3.4.
+    """A candidate's request for a vote (3.4).
 
-    `pre_vote`: only asks whether an election could be won (9.6). `transfer`: the leader asked for the election (3.10).
+    With `pre_vote`, the sender only asks whether it could win an election (9.6). `transfer` means that the leader asked
+    for the election (3.10).
     """
 
     term: Term
@@ -97,7 +96,7 @@ class RequestVote:
 
 @dataclass(slots=True)
 class RequestVoteResponse:
-    """`term` echoes the asked term when a pre-vote is granted, else it is the voter's own."""
+    """The answer to RequestVote. `term` is the requested term for a granted pre-vote, and otherwise the voter's."""
 
     term: Term
     source: NodeId
@@ -108,9 +107,9 @@ class RequestVoteResponse:
 
 @dataclass(slots=True)
 class AppendEntries:
-    """3.5.
+    """Carries entries, probes where the logs agree, or announces a commit index (3.5).
 
-    Carries entries, probes where the logs agree, or announces a commit index. Heartbeat shows that the leader runs.
+    Heartbeats have their own message.
     """
 
     term: Term
@@ -124,27 +123,28 @@ class AppendEntries:
 
 @dataclass(slots=True)
 class AppendEntriesResponse:
-    """Sent once the entries are durable.
+    """The answer to AppendEntries. An acknowledgement is sent once the entries are durable.
 
-    Rejected: `hint_index`/`hint_term` let the leader skip a whole term at a time (3.5).
+    In a rejection, `hint_index` and `hint_term` let the leader skip a whole term at a time (3.5).
     """
 
     term: Term
     source: NodeId
     target: NodeId
-    match_index: Index  # accepted: last index known to agree. rejected: the previous_index that was refused
+    match_index: Index  # The last index known to match. In a rejection, this is the rejected previous_index.
     rejected: bool = False
     hint_index: Index = 0
     hint_term: Term = 0
-    promise_ms: int = 0  # for so long the sender votes for no other member (6.4.1); 0 promises nothing
+    promise_ms: int = 0  # The sender votes for no other member for this long (6.4.1). 0 is no promise.
 
 
 @dataclass(slots=True)
 class Heartbeat:
-    """Liveness, commit index (never beyond what the target is known to have), and the shared ReadIndex round (6.4).
+    """Shows that the leader is alive, and carries the commit index and the shared ReadIndex round (6.4).
 
-    It never waits for a disk: a leader with a slow fsync has not failed. `digest`: of the store at `digest_index`, as a
-    quorum has it.
+    `commit_index` never exceeds what the target is known to have. A heartbeat never waits for the disk, because a
+    leader with a slow fsync has not failed. `digest` is the digest of the store at `digest_index` on which a quorum
+    agrees.
     """
 
     term: Term
@@ -158,9 +158,10 @@ class Heartbeat:
 
 @dataclass(slots=True)
 class HeartbeatResponse:
-    """`digest`: of the sender's store at `digest_index` (0: none).
+    """The answer to a Heartbeat.
 
-    `unhealthy`: its disk is full or stalled, so it should not lead.
+    `digest` is the digest of the sender's store at `digest_index`; index 0 means that there is none. `unhealthy` means
+    that the sender's disk is full or stalled, so it should not lead.
     """
 
     term: Term
@@ -188,12 +189,13 @@ class InstallSnapshot:
 
 @dataclass(slots=True)
 class InstallSnapshotResponse:
-    """`next_offset`: what the receiver has without gaps.
+    """The answer to InstallSnapshot, or a request for a snapshot.
 
-    `installed`: the state is durable and in use (or was not needed).
+    The follower has all bytes before `next_offset`. `installed` means that the snapshot is durable and in use, or that
+    the follower did not need it.
 
-    With NO_SNAPSHOT the sender has lost its store and asks for a snapshot; `next_offset` is the lowest index that it
-    can use. Leaders of version 0.1.0 ignore that.
+    If `snapshot_id` is NO_SNAPSHOT, the sender has lost its store and asks for a snapshot. `next_offset` is then the
+    lowest snapshot index that it can use. Leaders of version 0.1.0 ignore this request.
     """
 
     term: Term
@@ -206,7 +208,7 @@ class InstallSnapshotResponse:
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """3.10: start an election at once."""
+    """Tells the target of a leadership transfer to start an election at once (3.10)."""
 
     term: Term
     source: NodeId
@@ -228,7 +230,11 @@ class ReadIndex:
 
 @dataclass(slots=True)
 class ReadIndexResponse:
-    """`index` 0: refused (not the leader any more); the asker fails or retries with a new context."""
+    """The answer to ReadIndex.
+
+    An `index` of 0 is a refusal, for example because the sender no longer leads. The follower then fails the read or
+    retries it with a new context.
+    """
 
     term: Term
     source: NodeId

@@ -36,7 +36,7 @@ from raftkv.server.raft.state import CANDIDATE, FOLLOWER, State
 def _on_timeout_now(state: State, message: TimeoutNow) -> None:
     """The leader wants this member to take over (3.10)."""
     if state.is_stopping:
-        return  # the leader learns of it, and chooses another member
+        return  # The leader learns that this member is stopping and chooses another target.
     can_lead = state.is_voter(state.node_id) and not state.lacks_store and not state.lacks_before
     if state.role == FOLLOWER and state.leader == message.source and can_lead:
         text = "%(peer)s transfers leadership to this member in term %(term)d"
@@ -69,7 +69,7 @@ class Raft(State):
     __slots__ = ("_seen", "_shown")
 
     def __init__(self, config: RaftConfig, saved: SavedState, draw_ticks: Callable[[int, int], int]) -> None:
-        """Start as a follower from what survived; `draw_ticks(low, high)` gives an int in [low, high]."""
+        """Start as a follower from the saved state. `draw_ticks(low, high)` returns a random int in [low, high]."""
         super().__init__(config, saved, draw_ticks)
         self._shown = (self.shown_role, self.term, self.leader)
         self._seen = (self.role, self.term, self.leader, self.configuration)
@@ -113,9 +113,10 @@ class Raft(State):
         changes.check(self, change, force=force)
 
     def propose_change(self, change: changes.Change, *, force: bool = False) -> tuple[Index, Term]:
-        """Append the configuration that a change leads to; a joint one is left by itself (4.3). See changes.check.
+        """Append the configuration that results from a change. A joint one is left automatically (4.3).
 
-        Raises NotLeader, and MembershipRefused with the reason. `force`: even if too few members answer for a quorum.
+        Raises NotLeader, or MembershipRefused with the reason (see changes.check). `force` allows the change even if
+        too few members answer to form a quorum.
         """
         following = changes.check(self, change, force=force)
         entry = replication.append(self, ENTRY_CONFIGURATION, configurations.encode_configuration(following))
@@ -166,17 +167,15 @@ class Raft(State):
         transfer.on_peer_stopping(self, peer)
 
     def on_peer_started(self, peer: NodeId) -> None:
-        """`peer` has opened a connection, so it does not stop, or has been started again."""
+        """`peer` has opened a connection, so it is no longer considered to be stopping."""
         self.stopping.discard(peer)
 
     def begin_shutdown(self) -> None:
-        """This member stops soon: it starts no election any more, but votes,
-        and finishes an election that has begun.
-        """
+        """Prepare to stop. This member starts no new election, but it still votes and finishes a running one."""
         election.begin_shutdown(self)
 
     def compact(self, index: Index) -> None:
-        """Drop the log up to `index`, or as far as may be: see `log_start_index` afterwards."""
+        """Drop the log up to `index`, or as far as is allowed. `log.start_index` shows the result."""
         snapshot.compact(self, index)
 
     def offer_snapshot(self, meta: SnapshotMeta) -> None:
@@ -188,15 +187,13 @@ class Raft(State):
         snapshot.withdraw(self)
 
     def on_chunk_stored(self, message: InstallSnapshot, next_offset: int) -> None:
-        """A chunk out of `received_chunks` was stored (or dropped);
-        bytes before `next_offset` are here without gaps.
-        """
+        """A chunk from `received_chunks` was stored or dropped. All bytes before `next_offset` are stored."""
         snapshot.on_chunk_stored(self, message, next_offset)
 
     def on_snapshot_installed(self, meta: SnapshotMeta, ok: bool) -> None:
         """The state machine holds the snapshot durably (or could not take it).
 
-        The caller installs none at or below what it has applied, and applies nothing while one is being installed.
+        The caller must not install a snapshot at or below its applied index, nor apply entries during an installation.
         """
         snapshot.on_installed(self, meta, ok)
 
@@ -212,21 +209,21 @@ class Raft(State):
     def report_unhealthy(self, unhealthy: bool) -> None:
         """Tell leaders from now on whether this disk is full or stalled.
 
-        Then a learner is not promoted, and transfers prefer others.
+        A leader does not promote an unhealthy learner, and it prefers healthy voters as transfer targets.
         """
         self.unhealthy = unhealthy
 
     @property
     def wants_digest(self) -> bool:
-        """The last digest report was sent, or there was none."""
+        """Whether no digest report is waiting to be sent."""
         return self.digest_report[0] == 0
 
     # Outputs.
 
     def take_effects(self) -> Effects:
-        """What is to be done for the inputs since the last call; each effect is returned exactly once.
+        """Return the effects of the inputs since the last call. Each effect is returned exactly once.
 
-        `has_effects` is True while there is some.
+        `has_effects` is True while there is something to return.
         """
         if self.reads.waiting or self.reads.unasked:
             reads.flush(self)
@@ -238,7 +235,7 @@ class Raft(State):
         if log.journaled_index < log.last_index:
             effects.entries = log.take_unjournaled()
         if effects.entries or effects.restored is not None or (self.term, self.vote) != self.delivered_hard_state:
-            # The commit index alone is worth no save, it only rides along (3.8).
+            # A new commit index alone does not cause a save. It is only saved along with other changes (3.8).
             effects.hard_state = HardState(self.term, self.vote, self.commit_index)
             self.delivered_hard_state = (self.term, self.vote)
         if self.delivered_index < self.commit_index:
@@ -252,7 +249,7 @@ class Raft(State):
         return effects
 
     def _put_committed(self, effects: Effects) -> None:
-        """Bounded per batch."""
+        """Add newly committed entries to `effects`, up to a byte limit per batch."""
         effects.committed, _ = self.log.slice(
             self.delivered_index + 1, self.commit_index, self.limits.append_bytes_in_flight_max
         )
@@ -278,11 +275,11 @@ class Raft(State):
                 voters=self.configuration.voters,
             )
 
-    # For the owner and for status pages. The fields of State are read-only outside of the core.
+    # Queries for the caller and for status pages. The fields of State are read-only outside the core.
 
     @property
     def election_timeout_ms(self) -> Milliseconds:
-        """The shortest time that a follower waits for its leader: several round trips between the members."""
+        """The minimum election timeout, which covers several round trips between the members."""
         return self.config.election_timeout_ticks * self.config.tick_ms
 
     @property
@@ -300,11 +297,11 @@ class Raft(State):
         return snapshot.is_in_use(self)
 
     def compactable_index(self, *, retained_entries_max: int, retained_bytes_max: int) -> Index:
-        """How far the log would have to be compacted to hold no more than this; its start when it does not."""
+        """The index to compact to so that the log fits both limits. It is the start index if the log already fits."""
         return self.log.first_retained_index(retained_entries_max, retained_bytes_max) - 1
 
     def held_entries(self, first: Index, last: Index, bytes_max: int) -> list[Entry]:
-        """The entries from `first` up to `last` that fit, at least one; none when `first` is compacted already."""
+        """The entries from `first` to `last` that fit into `bytes_max`, at least one. Empty if `first` is compacted."""
         assert first <= last <= self.log.last_index, "what was appended"
         return self.log.slice(first, last, bytes_max)[0] if first > self.log.start_index else []
 

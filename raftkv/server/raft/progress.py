@@ -1,8 +1,9 @@
 """What a leader knows about one follower, and how much it may send to it (3.5, 10.2.1).
 
-Three states, as in etcd-io/raft: *probe* (it is not known where the logs agree: one message at a time), *replicate* (it
-is known: send ahead, within a window of messages and bytes), *snapshot* (what it needs is compacted: chunks instead of
-entries). Progress only records; replication.py and snapshot.py decide and send.
+A follower is in one of three states, as in etcd-io/raft. In *probe*, the leader does not know where the logs agree and
+sends one message at a time. In *replicate*, it pipelines messages within a window of messages and bytes. In *snapshot*,
+the follower needs compacted entries and gets snapshot chunks instead. Progress only records this state; replication.py
+and snapshot.py decide and send.
 """
 
 from collections import deque
@@ -19,7 +20,7 @@ SNAPSHOT: Final = "snapshot"
 
 
 class Inflight:
-    """Messages with entries that were sent ahead and are not acknowledged: their last index and size."""
+    """The last index and the size of each AppendEntries that was sent with entries and is not acknowledged yet."""
 
     __slots__ = ("messages", "size_bytes")
 
@@ -51,11 +52,12 @@ class SnapshotTransfer:
     """Where the transfer of one snapshot to one follower stands; offsets in bytes."""
 
     snapshot: SnapshotMeta
-    acked_offset: int = 0  # the follower has everything before it
-    requested_offset: int = 0  # the caller was asked for everything before it
-    rewinds: int = 0  # in this tick; limited, or late answers would multiply the chunks
-    active_tick: int = 0  # last time that something was sent or acknowledged
-    refusals: int = 0  # how often the follower had everything, found it damaged and started over
+    acked_offset: int = 0  # The follower has all bytes before this offset.
+    requested_offset: int = 0  # The caller was asked to send all bytes before this offset.
+    # The number of rewinds in this tick. It is limited, because late answers would otherwise multiply the chunks.
+    rewinds: int = 0
+    active_tick: int = 0  # The last tick at which a chunk was sent or acknowledged.
+    refusals: int = 0  # How often the follower received the whole snapshot, found it damaged and started over.
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,16 +101,22 @@ class Progress:
         self.state: str = PROBE
         self.inflight = Inflight()
         self.commit_sent: Index = 0
-        self.append_due = True  # send an append even without entries: a probe, or a commit index that is overdue
-        self.probe_tick: int | None = None  # when the probe that is not answered yet was sent
-        self.answered_tick = tick  # last answer in this term; a new follower has one election timeout of grace
-        self.moved_tick = tick  # last time that match_index moved, or that missing acknowledgements were investigated
-        self.unhealthy = False  # it reported that its disk is full or stalled
+        # An append is due even without entries, as a probe or to deliver an overdue commit index.
+        self.append_due = True
+        self.probe_tick: int | None = None  # The tick at which the unanswered probe was sent.
+        # The tick of the last answer in this term. A new follower counts as active for one election timeout.
+        self.answered_tick = tick
+        # The last tick at which match_index advanced or the leader checked for missing acknowledgements.
+        self.moved_tick = tick
+        self.unhealthy = False  # The follower reported that its disk is full or stalled.
         self.acked_round = 0
         self.lease_until_ms: Milliseconds = 0
         self.transfer: SnapshotTransfer | None = None
-        self.paused_transfer: SnapshotTransfer | None = None  # of a follower that stopped answering; it may continue
-        self.catch_up_index: Index = 0  # it has a snapshot, and needs the log from there up to here; 0: no such need
+        # The transfer that was paused when the follower stopped answering. It may be resumed.
+        self.paused_transfer: SnapshotTransfer | None = None
+        # After installing a snapshot, the follower needs the log up to this index, which holds back compaction. 0 means
+        # that it needs nothing.
+        self.catch_up_index: Index = 0
 
     def become_probe(self, next_index: Index) -> None:
         """Look for the place where the logs agree, from `next_index` downwards."""
@@ -122,7 +130,7 @@ class Progress:
         self.commit_sent = min(self.commit_sent, self.match_index)
 
     def become_replicate(self) -> None:
-        """The logs agree up to match_index: send ahead from there."""
+        """Start pipelining entries after match_index, up to which the logs agree."""
         self.state = REPLICATE
         self.next_index = self.match_index + 1
         self.inflight.clear()
@@ -130,7 +138,7 @@ class Progress:
         self.probe_tick = None
 
     def become_snapshot(self) -> None:
-        """Its next entry is compacted; a transfer begins as soon as a snapshot is offered."""
+        """The follower's next entry is compacted. A transfer begins as soon as a snapshot is offered."""
         self.state = SNAPSHOT
         self.catch_up_index = 0
         self.inflight.clear()
@@ -146,7 +154,8 @@ class Progress:
             self.catch_up_index = 0
         self.next_index = max(self.next_index, index + 1)
         inflight = self.inflight
-        while inflight.messages and inflight.messages[0][0] <= index:  # it covers everything before it, too
+        # The acknowledgement covers all earlier messages, too.
+        while inflight.messages and inflight.messages[0][0] <= index:
             inflight.size_bytes -= inflight.messages.popleft()[1]
         return True
 
@@ -155,9 +164,7 @@ class Progress:
         return self.state == PROBE and self.match_index == 0
 
     def is_stale_rejection(self, previous_index: Index) -> bool:
-        """Whether a rejection answers a message from before the last change of state:
-        doubled or reordered on its way.
-        """
+        """Whether a duplicated or reordered rejection answers a message from before the last change of state."""
         if self.state == REPLICATE:
             return previous_index <= self.match_index
         return self.state == SNAPSHOT or previous_index != self.next_index - 1

@@ -1,8 +1,8 @@
 """Majorities, plain and joint (4.3): how far a quorum agrees, and who won a vote.
 
-Pure arithmetic over sets of voters; learners never appear here because they never count (4.2.1). In a joint
-configuration both majorities are needed, so every answer is the weaker of the two. tests/properties/test_quorum.py
-compares all of it with a deliberately dumb twin. The idea of the interface is etcd-io/raft's quorum package.
+This is pure arithmetic over sets of voters. Learners never count (4.2.1). A joint configuration needs both majorities,
+so each result is the weaker of the two. tests/properties/test_quorum.py compares every function with a deliberately
+naive implementation. The interface follows the quorum package of etcd-io/raft.
 """
 
 from itertools import repeat
@@ -16,7 +16,7 @@ VOTE_WON: Final = "won"
 VOTE_LOST: Final = "lost"
 
 UNBOUNDED: Final = (1 << 63) - 1
-"""What an empty set of voters agrees to: it never holds back the other half of a joint configuration."""
+"""The value for an empty set of voters, so that it never holds back the other half of a joint configuration."""
 
 
 def majority_value(voters: Collection[NodeId], acked: Mapping[NodeId, int]) -> int:
@@ -29,9 +29,7 @@ def majority_value(voters: Collection[NodeId], acked: Mapping[NodeId, int]) -> i
 
 
 def joint_value(configuration: Configuration, acked: Mapping[NodeId, int]) -> int:
-    """The largest value that a quorum of the configuration has reached: a log index, a read round or the end of a
-    lease.
-    """
+    """The largest log index, read round or lease expiry that a quorum of the configuration has reached."""
     assert configuration.voters, "a configuration without voters decides nothing (4.3)"
     value = majority_value(configuration.voters, acked)
     if not configuration.voters_outgoing:

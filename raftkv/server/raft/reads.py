@@ -1,12 +1,11 @@
 """Linearizable reads without the log: ReadIndex rounds (6.4), shared by concurrent reads, and leader leases (6.4.1).
 
-A round is one broadcast of heartbeats; a quorum that answers it proves that this member still led when the round began,
-so the commit index of that moment is safe to read at. While a round runs, further reads wait and share the next one.
-Round numbers only grow, and answers of older terms are dropped before they come here, so an old answer never confirms a
-new read.
+A round is one broadcast of heartbeats. If a quorum answers, this member still led when the round began, so the commit
+index of that moment is safe to read at. Reads that arrive during a round share the next one. An old answer never
+confirms a new read, because round numbers only grow and answers from older terms are dropped earlier.
 
-Leases are measured from the sending of a round, never of an append: an acknowledgement of entries may answer an earlier
-copy.
+A lease is measured from when a round was sent. Appends are not used for this, because an acknowledgement may answer an
+earlier copy of the same entries.
 """
 
 from collections import deque
@@ -25,7 +24,7 @@ Reader: TypeAlias = tuple[NodeId, int]
 """The follower that asked (NO_NODE: this member itself), and the context of its read."""
 
 SEND_TIMES_KEPT_MAX: Final = 256
-"""Rounds whose sending time is remembered; a lease is not extended by answers to older ones."""
+"""The number of rounds whose send time is kept. Answers to older rounds do not extend the lease."""
 
 
 class ReadRounds:
@@ -35,10 +34,12 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.last_round = 0
-        self.waiting: list[Reader] = []  # for the next round
-        self.in_flight: deque[tuple[int, Index, list[Reader]]] = deque()  # round, commit index at its start, its reads
-        self.unasked: list[int] = []  # a follower's, for the next ReadIndex
-        self.asked: dict[int, tuple[int, list[int]]] = {}  # a follower's: context -> tick, the contexts that share it
+        self.waiting: list[Reader] = []  # Reads that wait for the next round.
+        # Each unconfirmed round: its number, the commit index at its start, and its reads.
+        self.in_flight: deque[tuple[int, Index, list[Reader]]] = deque()
+        self.unasked: list[int] = []  # On a follower: the contexts that wait for the next ReadIndex message.
+        # On a follower: maps the context of each sent ReadIndex to its tick and to the contexts that share it.
+        self.asked: dict[int, tuple[int, list[int]]] = {}
         self.sent_at: deque[tuple[int, Milliseconds]] = deque(maxlen=SEND_TIMES_KEPT_MAX)
         self.lease_until_ms: Milliseconds = 0
         self._barred_term: Term = 0
@@ -56,7 +57,7 @@ class ReadRounds:
         return readers
 
     def bar_lease(self, term: Term) -> None:
-        """No lease for the rest of this term: another member was told to start an election (3.10)."""
+        """Disable the lease for the rest of this term, because another member was told to campaign (3.10)."""
         self._barred_term = term
         self.lease_until_ms = 0
 
@@ -68,7 +69,7 @@ class ReadRounds:
 
 
 def register(state: "State", context: int) -> None:
-    """A read of this member, under a context that its caller never uses again, not even after a restart."""
+    """Register a local read. The caller never uses `context` again, not even after a restart."""
     if state.is_leader:
         _serve(state, (NO_NODE, context))
     elif state.leader == NO_NODE or len(state.reads.unasked) >= state.limits.pending_reads_max:
@@ -97,9 +98,7 @@ def _serve(state: "State", reader: Reader) -> None:
 
 
 def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
-    """The leader's answer to what this member asked; it counts once, and only if this member asked
-    the current leader.
-    """
+    """Handle the leader's answer to a ReadIndex. It counts once, and only if the request went to the current leader."""
     _, contexts = state.reads.asked.pop(message.context, (0, ()))
     state.has_effects = True
     if message.index > 0:
@@ -112,7 +111,7 @@ def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
 
 
 def flush(state: "State") -> None:
-    """End of a batch: a leader starts a round for what waits, a follower asks once for all of its reads."""
+    """End a batch. A leader starts a round for the waiting reads; a follower sends one ReadIndex for all its reads."""
     reads = state.reads
     if state.is_leader:
         if reads.waiting and not reads.in_flight and state.committed_in_term:
@@ -121,14 +120,15 @@ def flush(state: "State") -> None:
     elif reads.unasked:
         contexts, reads.unasked = reads.unasked, []
         reads.asked[contexts[0]] = (state.ticks, contexts)
-        # It claims nothing but the own term; that must be durable like in any answer.
+        # The request reveals this member's term, which must be durable first, as for any answer.
         state.answer(ReadIndex(state.term, state.node_id, state.leader, contexts[0]))
 
 
 def start_round(state: "State", peers: Iterable[NodeId], digest: tuple[Index, int] = (0, 0)) -> None:
-    """Broadcast a heartbeat, which is also a read round for everything that waits; `digest` rides along.
+    """Broadcast a heartbeat that carries `digest` and serves as the read round for all waiting reads.
 
-    Only a leader that has committed an entry of its term knows what is committed (6.4); before, reads go on waiting.
+    A leader knows the commit index only after it has committed an entry of its own term (6.4). Until then, the reads
+    keep waiting.
     """
     assert state.is_leader, "only a leader sends heartbeats (3.4)"
     reads = state.reads
@@ -144,7 +144,7 @@ def start_round(state: "State", peers: Iterable[NodeId], digest: tuple[Index, in
         progress.commit_sent = max(progress.commit_sent, commit_index)
         state.send(Heartbeat(state.term, state.node_id, peer, commit_index, reads.last_round, *digest))
     if reads.in_flight and len(state.configuration.voters) == 1:
-        _confirm(state)  # possibly no other member has to answer
+        _confirm(state)  # A single voter may need no answer from another member.
 
 
 def on_round_answered(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
@@ -180,13 +180,14 @@ def _deliver(state: "State", index: Index, readers: Iterable[Reader]) -> None:
         state.send(ReadIndexResponse(state.term, state.node_id, source, context, index))
         progress = state.progress.get(source)
         if progress is not None and progress.commit_sent < index:
-            progress.append_due = True  # it waits for this commit index
+            progress.append_due = True  # The follower needs this commit index to serve the read.
     state.has_effects = True
 
 
 def tick_follower(state: "State") -> None:
-    """ReadIndex messages may be lost: after an election timeout the read fails, and the caller retries with a new
-    context.
+    """Fail the reads that got no answer within an election timeout.
+
+    ReadIndex messages may be lost. The caller retries with a new context.
     """
     reads = state.reads
     timeout_ticks = state.config.election_timeout_ticks
@@ -213,8 +214,10 @@ def has_lease(state: "State") -> bool:
 
 
 def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
-    """The promise began when the follower got the round, so after it was sent;
-    a slow clock shortens what it is worth.
+    """Extend the lease with a follower's promise not to vote.
+
+    The promise began when the follower received the round, so counting from the send time is safe. The duration is
+    reduced to allow for clock drift.
     """
     reads = state.reads
     sent_ms = next((sent_ms for number, sent_ms in reads.sent_at if number == message.read_round), None)
@@ -223,6 +226,7 @@ def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse
     worth_ms = message.promise_ms * (100 - state.config.clock_drift_percent_max) // 100
     progress.lease_until_ms = max(progress.lease_until_ms, sent_ms + worth_ms)
     ends = {peer: other.lease_until_ms for peer, other in state.progress.items()}
-    ends[state.node_id] = max(ends.values())  # a single voter needs no more than a learner's promise
+    # The leader counts with the latest promise, so a single voter needs only a learner's promise.
+    ends[state.node_id] = max(ends.values())
     reads.lease_until_ms = joint_value(state.configuration, ends)
     assert reads.lease_until_ms < UNBOUNDED, "a lease rests on another member's promise (6.4.1)"

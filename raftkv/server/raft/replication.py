@@ -27,7 +27,7 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 
 
 def append(state: State, kind: int, data: bytes) -> Entry:
-    """Append an entry of the own term; a leader never changes what its log already holds (3.6, Leader Append-Only)."""
+    """Append an entry of the current term. A leader never changes its existing entries (3.6, Leader Append-Only)."""
     assert state.is_leader, "only a leader appends on its own (3.5)"
     entry = Entry(state.log.last_index + 1, state.term, kind, data)
     state.log.append((entry,))
@@ -38,9 +38,7 @@ def append(state: State, kind: int, data: bytes) -> Entry:
 
 
 def flush(state: State) -> None:
-    """Send what has come together: one AppendEntries per follower and batch, more only when it exceeds a message's
-    size.
-    """
+    """Send each follower the batch's new entries in one AppendEntries, or in several if they exceed the size limit."""
     assert state.is_leader, "only a leader sends entries (3.5)"
     last_index = state.log.last_index
     for progress in state.progress.values():
@@ -80,7 +78,10 @@ def _send_appends(state: State, progress: Progress) -> None:
 
 
 def _send_probe(state: State, progress: Progress) -> None:
-    """One message until it is answered. A follower that is silent is not sent its entries over and over."""
+    """Send one message and wait for its answer.
+
+    An inactive follower gets an empty probe, to avoid resending entries.
+    """
     log = state.log
     entries: list[Entry] = []
     if progress.next_index <= log.last_index and state.is_active(progress):
@@ -100,7 +101,7 @@ def _send_append(state: State, progress: Progress, entries: list[Entry]) -> None
 
 
 def tick(state: State) -> None:
-    """One tick of a leader: probes that went unanswered, and commit indexes that nothing else has carried yet."""
+    """One tick of a leader: schedule appends to repeat unanswered probes and to deliver unsent commit indexes."""
     heartbeat_ticks = state.config.heartbeat_ticks
     commit_index = state.commit_index
     for progress in state.progress.values():
@@ -123,8 +124,8 @@ def on_append_entries_response(state: State, message: AppendEntriesResponse) -> 
         _on_rejected(state, progress, message)
         return
     if message.match_index > state.log.last_index:
-        # A follower of version 0.3.0 or older acknowledges all that it has committed, without comparing it. Its log is
-        # of another history than this one (`_check_committed`), so it counts for nothing.
+        # A follower of version 0.3.0 or older acknowledges all its committed entries without comparing them. Its log
+        # has diverged from this leader's (see `_check_committed`), so the acknowledgement is ignored.
         text = "ignored %(peer)s: it has committed entry %(index)d, which the log of this leader does not have"
         state.trace(text, peer=message.source, index=message.match_index)
         return
@@ -165,7 +166,7 @@ def maybe_commit(state: State) -> None:
     for peer, progress in state.progress.items():
         acked[peer] = progress.match_index
     index = joint_value(state.configuration, acked)
-    # Only entries of the own term commit by counting replicas; older ones commit with them (3.6.2, figure 3.7).
+    # Only entries of the current term commit by counting replicas. Older entries commit with them (3.6.2, figure 3.7).
     if index <= state.commit_index or state.log.term_of(index) != state.term:
         return
     is_configured = state.configuration_index <= state.commit_index and not state.configuration.voters_outgoing
@@ -176,9 +177,7 @@ def maybe_commit(state: State) -> None:
 
 
 def _on_committed(state: State) -> None:
-    """The configuration is committed: leave a joint one, and step down if this leader is no voter in
-    it (4.2.2, 4.3).
-    """
+    """Once the configuration is committed, leave it if it is joint, or step down if no longer a voter (4.2.2, 4.3)."""
     configuration = state.configuration
     if state.configuration_index > state.commit_index:
         return
@@ -187,7 +186,7 @@ def _on_committed(state: State) -> None:
     elif not state.is_voter(state.node_id):
         for progress in state.progress.values():
             progress.append_due = True
-        flush(state)  # tell the others about the commit before stepping down
+        flush(state)  # The followers learn of the commit before this leader steps down.
         state.become_follower(state.term, NO_NODE)
 
 
@@ -212,11 +211,12 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
         state.effects.digests.append(PeerDigest(message.source, message.digest_index, message.digest, agreed=False))
         state.has_effects = True
     if progress.state != REPLICATE:
-        state.has_effects = True  # nothing is sent to an inactive follower; it may have been one
+        state.has_effects = True  # The follower may have been inactive until now, and then nothing was sent to it.
         return
     if progress.match_index >= state.log.last_index:
         return
-    # It answers but acknowledged nothing for a heartbeat interval: an append without entries shows what is missing.
+    # The follower answers heartbeats but has acknowledged no entry for a heartbeat interval. An empty append reveals
+    # which entries it lacks.
     if state.ticks - progress.moved_tick >= state.config.heartbeat_ticks:
         progress.moved_tick = state.ticks
         progress.append_due = state.has_effects = True
@@ -239,8 +239,9 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
     log = state.log
     previous_index, entries = message.previous_index, message.entries
     if previous_index < state.commit_index:
-        # Committed entries agree in all logs (3.6.3): only what comes after them can be new.
-        # Only what was compared is acknowledged, so that a leader with another history sends what shows it.
+        # Committed entries agree in all logs (3.6.3), so only later entries can be new. The follower acknowledges only
+        # the entries that it has compared. A leader with a diverged log then goes on to send the entries that reveal
+        # the divergence.
         committed = entries[: state.commit_index - previous_index]
         _check_committed(state, message.source, previous_index, message.previous_term)
         if committed:
@@ -275,7 +276,7 @@ def _check_committed(state: State, leader: NodeId, index: Index, term: Term) -> 
 
 
 def _append_new(state: State, entries: list[Entry]) -> None:
-    """Append what is new; entries that are there already stay, so that an old message never shortens the log (3.5)."""
+    """Append the new entries. Matching entries stay, so that a delayed message never shortens the log (3.5)."""
     log = state.log
     position = 0
     while position < len(entries) and log.matches(entries[position].index, entries[position].term):
@@ -294,7 +295,7 @@ def _append_new(state: State, entries: list[Entry]) -> None:
 
 
 def _reject(state: State, message: AppendEntries) -> None:
-    """Say where the logs can still agree: nothing of a later term than the leader's can match (3.5)."""
+    """Reject an append, with a hint where the logs may agree. No entry with a term above `previous_term` can (3.5)."""
     assert message.previous_index > state.commit_index, "a leader's log holds every committed entry (3.6.3)"
     log = state.log
     hint_index = log.last_index_not_after(min(message.previous_index, log.last_index), message.previous_term)
@@ -323,7 +324,7 @@ def _reject(state: State, message: AppendEntries) -> None:
 
 
 def _acknowledge(state: State, leader: NodeId, match_index: Index) -> None:
-    """One acknowledgement per batch is enough: the last covers those before it."""
+    """Acknowledge entries. Only the last acknowledgement of a batch is sent, because it covers the earlier ones."""
     response = AppendEntriesResponse(state.term, state.node_id, leader, match_index, promise_ms=state.promise_ms)
     waiting = state.effects.send_after_save
     if waiting and type(waiting[-1]) is AppendEntriesResponse:
@@ -335,7 +336,7 @@ def _acknowledge(state: State, leader: NodeId, match_index: Index) -> None:
 
 
 def on_heartbeat(state: State, message: Heartbeat) -> None:
-    """Liveness and the commit index; answered without waiting for the disk, unless the term is not durable yet."""
+    """Adopt the leader's commit index and answer. The answer waits for the disk only if the term is not durable yet."""
     state.follow(message.source)
     if message.commit_index > state.log.last_index:
         # A leader names no commit index beyond what this member has acknowledged (3.5).

@@ -1,13 +1,13 @@
 """Snapshots (chapter 5): log compaction, and catching up followers whose next entry is compacted.
 
-The core never sees the state itself. The leader asks its caller for a snapshot (`need_snapshot`), is offered one, and
-then asks for chunks of it to be sent, a few in flight per follower and no more per tick than the configured budget,
-which the followers share. The follower's caller stores them and reports the next offset that it needs. If a follower
-stops answering, its transfer is kept for a while and continues where it was.
+The core never sees the snapshot data. The leader asks its caller for a snapshot (`need_snapshot`), is offered one, and
+then asks the caller to send chunks. A few chunks are in flight per follower, and all followers share a byte budget per
+tick. The follower's caller stores the chunks and reports the next offset that it needs. If a follower stops answering,
+its transfer is kept for a while so that it can resume.
 
-The log is not compacted beyond a snapshot that is being sent, nor beyond what a follower needs that has just installed
-one: it would need the next snapshot at once. If the log grows over `log_held_bytes_max` it is compacted all the same,
-and the transfers start again with a newer snapshot.
+Compaction keeps the entries after a snapshot that is being sent or was just installed, or the follower would need
+another snapshot at once. If the log exceeds `log_held_bytes_max`, it is compacted anyway, and the transfers restart
+with a newer snapshot.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -28,27 +28,27 @@ REWINDS_PER_TICK_MAX: Final = 4
 
 
 def compact(state: "State", index: Index) -> None:
-    """Drop the log up to `index`, as far as it is durable, given out and not needed behind a snapshot (5.1)."""
+    """Drop the log up to `index`, but only durable, delivered entries that no snapshot receiver needs (5.1)."""
     index = min(index, state.delivered_index, state.log.durable_index)
     needed_after = _needed_after(state)
     if index > needed_after:
         if state.log.held_bytes <= state.limits.log_held_bytes_max:
             index = needed_after
         else:
-            withdraw(state)  # its receivers would miss the entries after it
+            withdraw(state)  # Its receivers could no longer get the entries that follow the snapshot.
             for progress in state.progress.values():
                 progress.catch_up_index = 0
     if index > state.log.start_index:
         state.log.compact(index)
         state.history.compact(index)
-        state.has_effects = True  # a follower may need a snapshot now
+        state.has_effects = True  # A follower may need a snapshot now.
     assert state.log.start_index <= state.delivered_index, "only what was given out is compacted (5.1)"
 
 
 def _needed_after(state: "State") -> Index:
-    """Followers that get, or just got, a snapshot need the entries after this index.
+    """The index after which entries are needed by followers that are receiving or just installed a snapshot.
 
-    The last index if there are none.
+    It is the last index of the log if there is no such follower.
     """
     after = state.log.last_index
     if state.offered_snapshot is not None and is_in_use(state):
@@ -78,9 +78,7 @@ def offer(state: "State", meta: SnapshotMeta) -> None:
 
 
 def withdraw(state: "State") -> None:
-    """The caller has no snapshot (any more, or could not make one); what still needs one asks again at
-    the next tick.
-    """
+    """The caller has dropped its snapshot or could not make one. If one is still needed, the next tick asks again."""
     state.offered_snapshot = None
     state.snapshot_wanted = False
     for progress in state.progress.values():
@@ -96,7 +94,7 @@ def begin(state: "State", progress: Progress) -> None:
 
 
 def _start_transfer(state: "State", progress: Progress) -> None:
-    """Send the offered snapshot, from where an interrupted transfer of it was; without a usable one, ask for it."""
+    """Start or resume sending the offered snapshot. If there is no usable one, ask the caller for a new one."""
     meta = state.offered_snapshot
     if meta is None or meta.index < state.log.start_index:
         _want_snapshot(state)
@@ -120,7 +118,7 @@ def _want_snapshot(state: "State") -> None:
 
 
 def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Fill the window, as far as the budget goes. An empty snapshot still takes one chunk, so that its end is seen."""
+    """Request chunks up to the window and the budget. An empty snapshot takes one chunk, which marks its end."""
     chunk_bytes = state.limits.snapshot_chunk_bytes
     is_bounded = state.config.snapshot_bytes_per_tick > 0
     end = min(
@@ -138,8 +136,9 @@ def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransf
 
 
 def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Ask again for what is not acknowledged; for the last chunk if all is,
-    because only `installed` ends the transfer.
+    """Request the unacknowledged chunks again.
+
+    If all are acknowledged, the last chunk is requested again, because only `installed` ends the transfer.
     """
     last_chunk_offset = max(0, transfer.snapshot.size_bytes - 1)
     transfer.requested_offset = min(transfer.acked_offset, last_chunk_offset)
@@ -171,7 +170,8 @@ def on_install_snapshot_response(state: "State", message: InstallSnapshotRespons
         progress.append_due = True
         return
     if message.next_offset < transfer.acked_offset and transfer.rewinds < REWINDS_PER_TICK_MAX:
-        # The follower started over; or this is an answer of long ago, which asks for a window too much.
+        # Either the follower started over, or this answer is stale. A stale answer only causes a window of chunks to be
+        # sent again.
         if message.next_offset == 0 and transfer.acked_offset >= transfer.snapshot.size_bytes:
             _on_refused(state, transfer)
         transfer.requested_offset = message.next_offset
@@ -188,15 +188,16 @@ def _on_store_lost(state: "State", progress: Progress, index_min: Index) -> None
     """A follower has its log, but no store. It asks with each heartbeat until it has a snapshot."""
     offered = state.offered_snapshot
     if offered is not None and offered.index < index_min:
-        _want_snapshot(state)  # the follower's log begins later
+        _want_snapshot(state)  # The follower's log begins after the offered snapshot.
     elif progress.state != SNAPSHOT:
         progress.become_snapshot()
         _start_transfer(state, progress)
 
 
 def _on_refused(state: "State", transfer: SnapshotTransfer) -> None:
-    """Damaged once, the network may be the reason; damaged twice, the snapshot itself is suspected, and a new one is
-    made.
+    """The follower found the complete snapshot damaged.
+
+    The first time, the network may be the cause. The second time, the snapshot itself is suspect, so a new one is made.
     """
     transfer.refusals += 1
     if transfer.refusals >= REFUSALS_MAX:
@@ -204,19 +205,19 @@ def _on_refused(state: "State", transfer: SnapshotTransfer) -> None:
 
 
 def tick(state: "State") -> None:
-    """One tick of a leader: followers that stopped answering, stalled transfers, and the budget of this tick."""
+    """One tick of a leader: pause transfers to inactive followers, retry stalled ones, and refill the budget."""
     sending: list[tuple[Progress, SnapshotTransfer]] = []
     for progress in state.progress.values():
         if progress.paused_transfer is not None:
             _forget_if_old(state, progress, progress.paused_transfer)
         if progress.catch_up_index and state.ticks - progress.answered_tick >= _resume_ticks(state):
-            progress.catch_up_index = 0  # keep no entries for a follower that stays away
+            progress.catch_up_index = 0  # The leader keeps no entries for a follower that stays unreachable.
         if progress.state != SNAPSHOT:
             continue
         transfer = progress.transfer
         if not state.is_active(progress):
             progress.become_probe(progress.match_index + 1)
-            if transfer is not None and transfer.acked_offset > 0:  # else there is nothing to resume
+            if transfer is not None and transfer.acked_offset > 0:  # At offset 0 there is nothing to resume.
                 progress.paused_transfer = transfer
             state.has_effects = True
         elif transfer is None:
@@ -234,7 +235,7 @@ def tick(state: "State") -> None:
 
 
 def _refill_budget(state: "State") -> None:
-    """An unused budget is not saved: it has to prevent bursts after a quiet time."""
+    """Add one tick's budget. Unused budget does not accumulate, so that no burst follows an idle period."""
     per_tick = state.config.snapshot_bytes_per_tick
     state.snapshot_budget_bytes = min(state.snapshot_budget_bytes + per_tick, per_tick)
 
@@ -253,18 +254,18 @@ def _resume_ticks(state: "State") -> int:
 
 
 def ask(state: "State") -> None:
-    """This member has lost its store: ask the leader for a snapshot that its log continues."""
+    """Ask the leader for a snapshot to replace the lost store. It must reach at least the start of the local log."""
     assert state.lacks_store, "a member with a store is sent what it lacks without asking"
     answer = InstallSnapshotResponse(state.term, state.node_id, state.leader, NO_SNAPSHOT, state.log.start_index)
     state.answer(answer)
 
 
 def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
-    """A chunk: pass it to the caller, unless its state is already known here."""
+    """Pass a chunk to the caller, unless this member already has the state that the snapshot covers."""
     state.follow(message.source)
     meta = message.snapshot
     if state.lacks_store and meta.index < state.log.start_index:
-        return  # entries would be missing behind it; `ask` gets a newer one
+        return  # There would be a gap between the snapshot and the log. `ask` requests a newer snapshot.
     if state.lacks_store or (meta.index > state.commit_index and not state.log.matches(meta.index, meta.term)):
         state.effects.received_chunks.append(message)
         state.has_effects = True
@@ -290,10 +291,10 @@ def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
     if ok and state.lacks_store:
         _adopt_store(state, meta)
     elif ok:
-        # While the snapshot was installed, another leader may have sent the log that it covers. There are three cases:
-        # - The log is not known to be committed up to the snapshot's index: the snapshot takes its place.
-        # - It is, but not all of these entries were given out: the state machine must not get them any more.
-        # - They were given out: the caller dropped them, as it applied nothing in the meantime.
+        # During the installation, another leader may have sent the entries that the snapshot covers. The cases:
+        # - The commit index is below the snapshot's index. The snapshot replaces the log.
+        # - The entries are committed, but not all were delivered. The state machine must not get the rest.
+        # - The entries were delivered. The caller dropped them, because it applies nothing during an installation.
         if meta.index > state.commit_index:
             _restore(state, meta)
         state.delivered_index = max(state.delivered_index, meta.index)
@@ -306,7 +307,7 @@ def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
 
 
 def _adopt_store(state: "State", meta: SnapshotMeta) -> None:
-    """The lost store is replaced. If the log has the snapshot's last entry, it stays, and is applied from there."""
+    """Replace the lost store. A log that has the snapshot's last entry is kept and applied from that entry on."""
     state.lacks_store = False
     if not state.log.matches(meta.index, meta.term):
         _restore(state, meta)

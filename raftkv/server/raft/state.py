@@ -28,13 +28,16 @@ FOLLOWER: Final = "follower"
 PRE_CANDIDATE: Final = "pre_candidate"
 CANDIDATE: Final = "candidate"
 LEADER: Final = "leader"
-LEARNER: Final = "learner"  # how a follower without a vote is called outside; inside it is a follower
+LEARNER: Final = "learner"  # The role reported for a follower without a vote. Inside the core its role is FOLLOWER.
 
 NEVER: Final = -(1 << 62)
 """A tick so long ago that every timeout since then is over."""
 
 TIMEOUTS_WITHOUT_STORE: Final = 3
-"""So long a member without a store leaves elections to the others. Then it may be the only one that can win."""
+"""The number of election timeouts for which a member without a store does not campaign.
+
+After that it campaigns, because it may be the only member that can win.
+"""
 
 NO_DIGEST: Final[tuple[Index, int]] = (0, 0)
 
@@ -105,42 +108,44 @@ class State:
         self._restart_from(saved)
 
         self.role: str = FOLLOWER
-        self.timeouts_waited = 0  # by a member without a store, since it had a leader
+        # Election timeouts since this member last had a leader. Counted only while it lacks a store.
+        self.timeouts_waited = 0
         self.is_leader = False
         self.leader: NodeId = NO_NODE
         self._leader_seen: tuple[Term, NodeId] = (0, NO_NODE)
-        # A promise not to vote must hold after a restart, or the lease would not (6.4.1): as if a leader had just sent
-        # a message.
+        # Leases need the promise not to vote to survive a restart (6.4.1). So a restarted member behaves as if it had
+        # just had contact with a leader.
         self.contact_tick = 0 if self.promise_ms else NEVER
         self.received_tick: dict[NodeId, int] = {}
-        # A connection that was opened or reset has shortened the running election timeout.
+        # True if a new or reset connection has shortened the running election timeout.
         self.is_timeout_shortened = False
         # The last pre-vote request that was ignored because of contact with a leader, and its tick. If the leader has
         # failed, the candidate may only have noticed it earlier than this member.
         self.early_pre_vote: tuple[RequestVote, int] | None = None
         self._reset_election_timer()
         if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
-            self.election_timeout = 1  # there is no other leader to wait for
+            self.election_timeout = 1  # A single voter has no other leader to wait for.
         self.heartbeat_elapsed = 0
 
         self.votes: dict[NodeId, bool] = {}
-        self.progress: dict[NodeId, Progress] = {}  # of the others, and only while leading
+        # The progress of each other member. It is empty unless this member leads.
+        self.progress: dict[NodeId, Progress] = {}
         self.committed_in_term = False
         self.transfer: Transfer | None = None
         self.reads = ReadRounds()
         self.offered_snapshot: SnapshotMeta | None = None
         self.snapshot_wanted = False
-        # Digests of the store, only passed on: what a leader announces with heartbeats, and what a follower reports
-        # once.
+        # The core only relays digests of the store. A leader announces `digest_agreed` with its heartbeats. A follower
+        # sends `digest_report` once.
         self.digest_agreed = self.digest_report = NO_DIGEST
         self.unhealthy = False
         self.is_stopping = False
-        self.stopping: set[NodeId] = set()  # other members that have announced that they stop
-        # What may be sent until the next tick. Below 0: a chunk was larger than what was left.
+        self.stopping: set[NodeId] = set()  # The other members that have announced their shutdown.
+        # The snapshot bytes that may be sent until the next tick. It is negative if a chunk exceeded the remainder.
         self.snapshot_budget_bytes = 0
 
     def _restart_from(self, saved: SavedState) -> None:
-        """Take over what survived (3.8)."""
+        """Load the saved state (3.8)."""
         self.log = RaftLog(saved.log_start_index, saved.log_start_term, saved.entries)
         assert saved.log_start_index <= saved.applied_index <= self.log.last_index, (
             "the state machine is neither behind the log's start nor ahead of its end (3.8)"
@@ -150,21 +155,22 @@ class State:
         self.term: Term = self.durable_term
         self.vote: NodeId = self.durable_vote
         if self.term < self.log.last_term:
-            # A received snapshot became durable before the hard state did; no vote of that term can have left (3.8).
+            # A received snapshot became durable before the hard state did. No vote can have been sent in that term
+            # (3.8).
             self.term, self.vote = self.log.last_term, NO_NODE
             self.has_effects = True
         # The saved commit index is a hint (3.8): a torn tail may have taken the entries that it counted.
         self.commit_index: Index = max(saved.applied_index, min(saved.hard_state.commit, self.log.last_index))
-        # The log was damaged: this member may lack entries that it acknowledged, and its vote could elect a leader
-        # without them (3.6.1). But it has entered a term that it had never taken part in, and votes for nobody until it
-        # has an entry of that term or a later one. The leader of such a term was elected without this member's vote, so
-        # by others that hold every committed entry (3.6.3). Its first entry follows all of them, and what this log
-        # holds before that entry is the same (3.5). Acknowledgements need no rule: a leader counts only those of
-        # entries of its own term.
+        # `lacks_before` is set if the log was damaged. This member may then lack entries that it acknowledged, so its
+        # vote could elect a leader without them (3.6.1). Recovery has moved it to a term in which it never took part.
+        # It votes for nobody until it has an entry of that term or a later one. The leader of such a term was elected
+        # without this member's vote, so it holds every committed entry (3.6.3). Its first entry follows all of them,
+        # and this log matches the leader's up to that entry (3.5). Acknowledgements need no special rule, because a
+        # leader counts only those for entries of its own term.
         self.lacks_before: Term = saved.lacks_before if self.log.last_term < saved.lacks_before else 0
         assert self.term >= self.lacks_before, "a damaged member has left the terms that it took part in (3.4)"
-        # Term, vote and log are whole without the store. So this member votes, and counts for commits. Nothing is given
-        # out until a snapshot is installed.
+        # Losing the store leaves the term, the vote and the log intact. So this member still votes and counts for
+        # commits. It delivers no committed entries until a snapshot is installed.
         self.lacks_store = saved.lacks_store
         self.delivered_index: Index = self.commit_index if saved.lacks_store else saved.applied_index
         if self.delivered_index < self.commit_index:
@@ -185,7 +191,7 @@ class State:
     def promise_ms(self) -> int:
         """How long after contact with a leader this member votes for no other one (6.4.1); 0 promises nothing.
 
-        One tick less than the timeout: the first tick after the contact may come at once.
+        The promise is one tick shorter than the timeout, because the first tick may come right after the contact.
         """
         config = self.config
         if not config.lease_reads or not config.check_quorum or config.fast_failover:
@@ -196,21 +202,20 @@ class State:
         return node_id in self.configuration.voters or node_id in self.configuration.voters_outgoing
 
     def may_campaign(self) -> bool:
-        """Whether this member may be elected: it has a vote, or only an entry that is not committed takes it away.
+        """Whether this member may campaign: it is a voter, or the entry that removes its vote is not committed yet.
 
         Until that entry is committed, this member may be the only one whose log lets it win (4.2.2, figure 4.6).
         """
         if self.lacks_before:
             return False
         if self.lacks_store and self.timeouts_waited < TIMEOUTS_WITHOUT_STORE:
-            return False  # a leader without a store can only bring others up to date, and hand over to one of them
+            # A leader without a store can only bring the followers up to date and transfer leadership to one of them.
+            return False
         possible = self.history.possible(self.commit_index)
         return any(self.node_id in known.voters | known.voters_outgoing for known in possible)
 
     def note_durable(self) -> None:
-        """The log has grown on the disk: it may hold again all that this member had
-        acknowledged (see `_restart_from`).
-        """
+        """Clear `lacks_before` once the durable log has all that this member had acknowledged (see `_restart_from`)."""
         log = self.log
         # While a snapshot that has replaced the log is not saved, nothing of the new log is durable.
         if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
@@ -303,8 +308,9 @@ class State:
     def has_quorum_contact(self) -> bool:
         """Whether this member can reach a quorum.
 
-        A leader counts the members that answered it. Others count the members that sent them messages. For them contact
-        with a leader is enough, because a leader without a quorum steps down within an election timeout.
+        A leader counts the members that answered it. A non-leader counts the members that sent it messages. For a
+        non-leader, contact with a leader is enough, because a leader without a quorum steps down within an election
+        timeout.
         """
         present = self.present_members()
         since = self.ticks - self.config.election_timeout_ticks
@@ -313,8 +319,9 @@ class State:
         return has_quorum(self.configuration, present)
 
     def present_members(self) -> set[NodeId]:
-        """This member, and those that answered it (the leader) or sent it a message within the minimum election
-        timeout.
+        """This member and the peers that were in contact within the minimum election timeout.
+
+        A leader counts only answers. A non-leader counts any message.
         """
         since = self.ticks - self.config.election_timeout_ticks
         if self.is_leader:
@@ -348,15 +355,14 @@ class State:
         self.has_effects = True
 
     def send(self, message: Message) -> None:
-        """Send at once: a request, which claims nothing about this disk."""
+        """Send a message at once. It must not claim that anything is durable on this member."""
         self.effects.send_now.append(message)
         self.has_effects = True
 
     def answer(self, message: Message, durable_to: Index = 0) -> None:
-        """Send as soon as everything that the message claims is durable: the term, the vote, the log up to
-        `durable_to`.
+        """Send a message once the term, the vote and the log up to `durable_to` are durable.
 
-        No answer overtakes the save of the hard state that it was given under (3.8).
+        An answer is never sent before the hard state on which it is based has been saved (3.8).
         """
         is_durable = (
             self.durable_term == self.term

@@ -1,9 +1,9 @@
 """Leadership transfer (3.10): stop taking proposals, bring the target up to date, tell it to start an election at once.
 
-While it runs nothing is proposed, so a target that would keep the cluster waiting is refused before anything has
-changed: one that cannot lead, does not answer, or is far behind. The transfer is aborted when it takes longer than an
-election timeout; the leader then takes proposals again. A lease ends before TimeoutNow leaves and stays ended for the
-term, because the message may arrive late.
+Nothing is proposed during a transfer. So the leader refuses a target that would keep the cluster waiting: one that
+cannot lead, does not answer, or is far behind. A transfer is aborted after an election timeout, and the leader then
+accepts proposals again. The leader gives up its lease before it sends TimeoutNow. It takes no new lease in this term,
+because the message may arrive late.
 """
 
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Transfer:
-    """A transfer that runs."""
+    """A leadership transfer in progress."""
 
     target: NodeId
     started_tick: int
@@ -81,7 +81,9 @@ def _check_lag(state: "State", progress: Progress) -> None:
 
 
 def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
-    """The running transfer's target, or the voter that has the most entries, and of those the one that answered last.
+    """Choose the voter with the most entries; on a tie, the one that answered last.
+
+    A running transfer keeps its target.
 
     Voters whose disk is full or stalled, or whose connection broke, are chosen only if all others lag.
     """
@@ -107,13 +109,13 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
     }
     best = max(ranks.values())
     equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
-    # In an idle cluster all are equal. Members are often restarted in the order of their names: the smallest id would
-    # be the next one to stop, each time.
+    # In an idle cluster all voters rank equally, so the choice rotates with the term. Members are often restarted in
+    # the order of their names, and the smallest id would each time be the next to stop.
     return equal[(state.term - 1) % len(equal)]
 
 
 def on_peer_stopping(state: "State", peer: NodeId) -> None:
-    """That member starts no election any more, so a transfer to it would fail: the owner can choose another target."""
+    """Abort a transfer to a stopping member, which would not campaign. The caller can then choose another target."""
     if state.transfer is not None and state.transfer.target == peer:
         state.transfer = None
         state.has_effects = True
@@ -134,7 +136,7 @@ def on_acknowledged(state: "State", progress: Progress) -> None:
 
 
 def hand_over_without_store(state: "State") -> None:
-    """One tick of a leader that has lost its store: the first voter with a store that has the whole log takes over."""
+    """One tick of a leader without a store: transfer leadership to the first healthy voter that has the whole log."""
     if state.transfer is None and state.committed_in_term:
         for progress in state.progress.values():
             is_whole = (
