@@ -1,3 +1,1 @@
-"""The write-ahead log. wal.py writes it, recovery.py reads it after a start,
-frame.py describes what one sync writes.
-"""
+"""The write-ahead log. wal.py writes it, recovery.py reads it at startup, and frame.py defines its format."""

@@ -1,13 +1,13 @@
 """What remains of a damaged log, given the last entry that the store has applied. Sans-IO.
 
-The store holds the effect of all entries up to that one, so the log is needed only behind it. There are three cases:
+The store holds the effect of all entries up to that one, so only later entries are needed. There are three cases:
 
-- The frames behind the last damage have all later entries. Nothing is lost, and the member votes as before.
-- They do not, but the last term is known. The member may have acknowledged entries that it does not have any more. It
-  gets a mark (mark.py), in a term that it has never taken part in.
+- The frames after the last damage contain all needed entries. Nothing is lost, and the member votes as before.
+- Entries are missing, but the last term is known. The member may have acknowledged the lost entries. It moves to a term
+  in which it never took part, and gets a mark (mark.py) that keeps it from voting.
 - The last term and vote are not known. The member could vote twice in a term, so it must not take part.
 
-What remains becomes a new log, which begins behind the store (`Wal.replace_damaged`).
+The remaining entries become a new log, which begins after the store's applied index (`Wal.replace_damaged`).
 """
 
 from raftkv.common.units import Index, Term
@@ -19,9 +19,10 @@ from raftkv.server.wal.vote import Vote
 
 
 def knows_last_vote(files: LogFiles) -> bool:
-    """Whether a record behind the last damage or the file `vote` has the last term and vote."""
-    # An older version deletes the proof that the file is current even if it then stops at the mark, and writes nothing.
-    # Version 0.3.0 moves the mark into the file, where it counts as long as no later term was saved.
+    """Whether the last term and vote are known, from a record after the last damage or from the file `vote`."""
+    # A mark also shows that the file `vote` is current. An older version deletes the usual proof of that, even if it
+    # then stops at the mark without writing anything. Version 0.3.0 moves the mark into the file `vote`, where it is
+    # valid until a later term is saved.
     is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
@@ -34,10 +35,10 @@ def last_vote(files: LogFiles) -> Vote:
 
 
 def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
-    """Whether the frames behind the last damage have all entries that are still needed."""
+    """Whether the frames after the last damage contain all entries that are still needed."""
     *earlier, last = files.replay.stretches
-    # Frames that end before the store, or in an earlier term than others, may be left over from an older copy of the
-    # log.
+    # The last frames may be left over from an older copy of the log if they end before the applied index, or if their
+    # term is lower than that of earlier frames.
     is_outdated = last.state.last_index < applied_index or (
         last.knows_vote and any(stretch.state.term > last.state.term for stretch in earlier)
     )
@@ -45,14 +46,14 @@ def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
 
 
 def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_term: Term) -> Recovered:
-    """The new log. Its term and vote are right only if `knows_last_vote`."""
+    """Build the new log from what is intact. Its term and vote are correct only if `knows_last_vote` is true."""
     is_complete = loses_nothing(files, applied_index)
-    # An earlier stretch is the log as it once was. That is a valid log, so its entries are as good as those from a
-    # leader.
+    # An earlier stretch is an earlier state of the log. That state was valid, so its entries are as safe to keep as
+    # entries received from a leader.
     usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
     kept = usable[-1] if usable else Stretch(base=0)
     start_index, start_term = applied_index, applied_term
-    if kept.state.start_index > applied_index:  # the store is lost, too
+    if kept.state.start_index > applied_index:  # The store is lost, too.
         start_index, start_term = kept.state.start_index, kept.state.start_term
     voted = last_vote(files)
     recovered = Recovered(
@@ -65,8 +66,8 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # An earlier start may have set the mark for the same damage. The member has not taken part in that term unless
-        # it has saved the term, so the mark stays the same however often it starts.
+        # An earlier start may have set the mark for the same damage. The member has not taken part in the mark's term
+        # unless it has saved that term. So repeated starts do not raise the mark.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 
@@ -81,8 +82,9 @@ def _entries_behind(stretch: Stretch, index: Index, term: Term) -> list[Entry]:
     assert stretch.base is not None and stretch.base <= index, "no entry is missing in between"
     position = index - stretch.base
     entries = stretch.entries[position:]
-    # The process may have ended after a snapshot was installed, but before the log recorded it. Then the log has other
-    # entries, which can never be committed. If the entry itself is lost, only a lower term behind it shows that.
+    # The process may have stopped after installing a snapshot but before the log recorded it. The log then has
+    # conflicting entries, which can never be committed. If the entry at `index` is lost, the only sign of the conflict
+    # is a lower term in the next entry.
     if entries and (stretch.entries[position - 1].term != term if position else entries[0].term < term):
         return []
     return entries

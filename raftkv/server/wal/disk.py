@@ -1,8 +1,8 @@
-"""The file port of the write-ahead log: what it asks of a disk, and the real one.
+"""The file system interface of the write-ahead log, and its real implementation.
 
-Everything that raftkv.server.wal does to files goes through `Disk` and `File`, so that the simulator can plug in a disk
-that loses, tears and refuses (fakedisk.py). Both raise plain OSError; what an error means for the log is decided in
-wal.py. Nothing here knows about frames, records or segments.
+All file access in raftkv.server.wal goes through `Disk` and `File`. The simulator can thus substitute a disk that loses
+writes, tears them or fails (fakedisk.py). Both interfaces raise plain OSError; wal.py decides what an error means for
+the log. Nothing here knows about frames, records or segments.
 """
 
 import builtins
@@ -26,14 +26,14 @@ class File(Protocol):
         ...
 
     def pwritev(self, buffers: Sequence[bytes], offset: int) -> int:
-        """Write all of `buffers`, one after the other, at `offset`; returns their bytes.
+        """Write all of `buffers` in sequence at `offset`, and return the number of bytes written.
 
-        After an error any part may be there.
+        After an error, any part of the data may have been written.
         """
         ...
 
     def fdatasync(self) -> None:
-        """Return once everything written is durable. After an error nothing is known about it, and never will be."""
+        """Return once all writes are durable. After an error, their state is unknown, even if a later sync succeeds."""
         ...
 
     def close(self) -> None: ...
@@ -44,23 +44,23 @@ class Disk(Protocol):
 
     @property
     def sector_bytes(self) -> int:
-        """What of a write survives a power loss as a whole, or not at all. Sectors are aligned to it."""
+        """The size of an aligned block that is written atomically, even on power loss."""
         ...
 
     def list(self, directory: str) -> builtins.list[str]:
-        """Names in `directory`, in no order."""
+        """The names in `directory`, in arbitrary order."""
         ...
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing; with `create` an empty new file, whatever was there before."""
+        """Open a file for reading and writing. `create` makes a new empty file and replaces any existing one."""
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Atomic; durable after `sync_directory`."""
+        """Rename a file atomically. The rename is durable after `sync_directory`."""
         ...
 
     def unlink(self, path: str) -> None:
-        """Durable after `sync_directory`."""
+        """Delete a file. The deletion is durable after `sync_directory`."""
         ...
 
     def sync_directory(self, directory: str) -> None:
@@ -90,7 +90,7 @@ class RealFile:
         data = os.pread(self._descriptor, size_bytes, offset)
         if len(data) == size_bytes or not data:
             return data
-        # One call moves at most 2 GiB, and network file systems return less when they like.
+        # One call reads at most 2 GiB, and network file systems may return short reads.
         pieces = [data]
         read = len(data)
         while read < size_bytes:
@@ -127,7 +127,7 @@ class RealDisk:
 
     __slots__ = ("_directories",)
 
-    sector_bytes = 512  # of some disks 4096, which are then 8 of these
+    sector_bytes = 512  # Some disks have sectors of 4096 bytes. One of those counts as 8 sectors here.
 
     def __init__(self) -> None:
         self._directories: dict[str, int] = {}

@@ -1,7 +1,7 @@
 """Repairs a frame of the log in which one bit has flipped. Sans-IO.
 
-Other damage looks like a flipped bit, too, in one case of 32,000 with 16 KiB. That is why long frames have a second
-checksum, which must be right afterwards.
+In a frame of 16 KiB, other damage is mistaken for a flipped bit in one of 32,000 cases. Long frames therefore have a
+second checksum, which must match after the repair.
 """
 
 from typing import Final
@@ -10,13 +10,13 @@ from raftkv.server.support.flipped_bits import find, flip
 from raftkv.server.wal import frame
 
 FRAME_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Longer ones would take seconds."""
+"""The largest frame that is repaired. A larger one would take seconds."""
 
 _CHECKSUM_AT: Final = frame.HEADER_BYTES - 4
 
 
 def repaired(data: memoryview, offset: int) -> bytes | None:
-    """The whole frame at `offset` with one bit flipped back; None if that does not make it good."""
+    """The frame at `offset` with one bit flipped back, or None if no single bit repairs it."""
     if len(data) < offset + frame.HEADER_BYTES or not any(data[offset : offset + len(frame.MAGIC)]):
         return None
     damaged = bytes(data[offset : offset + FRAME_BYTES_MAX])
@@ -25,7 +25,10 @@ def repaired(data: memoryview, offset: int) -> bytes | None:
 
 
 def _with_other_header(damaged: bytes, offset: int) -> bytes | None:
-    """Each bit of the header is tried: a wrong length also moves the end."""
+    """Try flipping each bit of the header.
+
+    The checksum cannot locate the bit, as a wrong length moves the frame's end.
+    """
     for bit in range(8 * frame.HEADER_BYTES):
         candidate = flip(damaged[: frame.HEADER_BYTES], bit)
         end = frame.end_of(candidate, offset)

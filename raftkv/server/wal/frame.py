@@ -1,19 +1,17 @@
 """The log's format on disk: records, and the frame around those of one sync. Sans-IO; never change or reuse a number.
 
-A record is a kind byte and fixed fields, then what they announce; all little-endian. Kind 0 is padding and ends the
-frame. A frame has one checksum, chained to the frame before it, and is good as a whole or not at all. A long one ends
-with a second checksum of another kind, which says whether a bit that was flipped back is the only damage
-(flipped_bit.py).
+A record is a kind byte, fixed little-endian fields, and variable-length data. Kind 0 is padding and ends the frame. A
+frame has one checksum, chained to the previous frame, and is valid as a whole or not at all. A long frame ends with a
+second, different checksum, which confirms the repair of a flipped bit (flipped_bit.py).
 
-The frame is the unit of recovery because the sync is the unit of durability: a disk may persist the sectors of an
-unfinished sync in any order, and a frame is only begun once the sync of the one before it has returned. Hence the rule
-for a bad frame:
+The frame is the unit of recovery because the sync is the unit of durability. A disk may persist the sectors of an
+unfinished sync in any order, but a frame is begun only after the previous sync has returned. So, for a bad frame:
 
-- if a later frame follows it, the bad frame had been acknowledged, and this is corruption. Each frame contains its
-  offset and number, so later ones are found even if the bad one's length is wrong or zero;
-- if none follows, and sectors of it are missing, it is the last sync, which was not finished and not acknowledged: it
-  is cut. What is missing reads as zeros, because nothing was there before;
-- if none follows, and nothing is missing, it was written whole and is damaged. It may have been acknowledged.
+- If a later frame follows, the bad frame had been acknowledged, and this is corruption. Each frame contains its offset
+  and number, so later frames are found even if the bad frame's length is wrong or zero.
+- If none follows and sectors are missing, the last sync was neither finished nor acknowledged, and the frame is
+  discarded. Missing sectors read as zeros, because nothing was written there before.
+- If none follows and nothing is missing, the frame was damaged after it was written. It may have been acknowledged.
 """
 
 import struct
@@ -34,7 +32,7 @@ HARD_STATE: Final = 2
 ENTRIES: Final = 3
 LOG_START: Final = 4
 SNAPSHOT: Final = 5
-OLD_CHECK: Final = 6  # not written any more, because version 0.1.0 does not know it
+OLD_CHECK: Final = 6  # This kind is no longer written, because version 0.1.0 does not know it.
 
 OLD_CHECK_BYTES: Final = 5
 
@@ -52,7 +50,7 @@ CHECK_BYTES: Final = _SEGMENT.size + 8
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose log this is. `incarnation`: 63 random bits, drawn when the data directory was made."""
+    """The member that owns a log. `incarnation` is 63 random bits, drawn when the data directory was created."""
 
     cluster_name: str
     node_id: NodeId
@@ -73,7 +71,7 @@ class LogState:
     term: Term = 0
     vote: NodeId = 0
     commit: Index = 0
-    start_index: Index = 0  # entries up to here are gone
+    start_index: Index = 0  # Entries up to this index are compacted.
     start_term: Term = 0
     last_index: Index = 0
 
@@ -85,13 +83,13 @@ class LogState:
 class SegmentHeader:
     """The first record of a segment. `state` is that of the log before this segment's own records.
 
-    It is repeated when the log is closed, so that the state is known without the frames before. Older versions ignore
-    it there.
+    The record is written again when the log is closed, so that the state is known even without the earlier frames.
+    Older versions ignore the repeated record.
     """
 
     identity: Identity
     sequence: int
-    size_bytes: int  # preallocated: a shorter file was truncated
+    size_bytes: int  # The preallocated size. A shorter file has been truncated.
     state: LogState = field(default_factory=LogState)
 
 
@@ -137,9 +135,10 @@ def encode_segment(header: SegmentHeader) -> bytes:
 
 
 def begin_check(padding_bytes: int) -> bytes:
-    """The record of CHECK_BYTES and padding that ends a long frame, without its last 8 bytes: its checksum.
+    """Encode the record that ends a long frame, without its last 8 bytes, which hold the second checksum.
 
-    It is that of a segment with the checksum as the name, because all versions ignore such a record at any other place.
+    The complete record has CHECK_BYTES plus `padding_bytes`. It is a segment header with the checksum in the name
+    field, because all versions ignore a segment header that is not at the start of a segment.
     """
     return _SEGMENT.pack(SEGMENT, FORMAT_VERSION, *[0] * 4, padding_bytes, 8, *[0] * 6) + b" " * padding_bytes
 
@@ -149,9 +148,9 @@ def encode_hard_state(term: Term, vote: NodeId, commit: Index) -> bytes:
 
 
 def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
-    """The pieces of one record.
+    """Encode the entries as one record, and return its pieces.
 
-    Asserts that the indexes have no gap: a hole in a log is found when written, not when read.
+    The indexes are asserted to be contiguous, so that a gap is found when the log is written, not when it is read.
     """
     if len(entries) == 1:
         entry = entries[0]
@@ -265,14 +264,16 @@ HEADER_BYTES: Final = 32
 BODY_BYTES_MAX: Final = 2**32 - ALIGNMENT
 LONG_BYTES: Final = 16 * 1024
 
-# Frames start at multiples of 8 bytes. Magic, length of the body, batch (one more than the frame before), offset in the
-# file, seed (the checksum of the frame before); then the checksum: CRC-32 of these 28 bytes and the body, started from
-# the seed.
+# Frames start at multiples of 8 bytes. The header has the magic, the length of the body, the batch number (one more
+# than in the previous frame), the offset in the file, and the seed (the checksum of the previous frame). The checksum
+# follows. It is the CRC-32 of these 28 bytes and the body, started from the seed.
 _PREFIX = struct.Struct("<4sIQQI")
 _CHECKSUM = struct.Struct("<I")
-_PLACE = struct.Struct("<QQ")  # batch and offset, 8 bytes behind the start
-_USED_BYTES_MIN: Final = 8  # a frame has more bytes that are not zero: magic, length, batch, checksum, a record's kind
-_CUT_BYTES_MIN: Final = 32  # so many zeros at the end of a frame are no end of a record
+_PLACE = struct.Struct("<QQ")  # The batch number and the offset, at byte 8 of the header.
+# Every frame has more non-zero bytes than this, in its magic, length, batch, checksum and record kind.
+_USED_BYTES_MIN: Final = 8
+# A bad last frame that ends in this many zeros counts as an incomplete write, not as a record that ends in zeros.
+_CUT_BYTES_MIN: Final = 32
 _PADDING = tuple(bytes(-size % ALIGNMENT) for size in range(ALIGNMENT))
 _ZEROS = bytes(64 * 1024)
 _pack_prefix = _PREFIX.pack
@@ -332,7 +333,7 @@ def decode(data: memoryview, offset: int) -> Frame | None:
 
 
 def end_of(header: bytes, offset: int) -> int | None:
-    """The size of the whole frame that the header of a file's `offset` announces; None if the header makes no sense."""
+    """The total size of a frame according to its header. None if the header is not valid for a frame at `offset`."""
     magic, length, _, place, _ = _PREFIX.unpack_from(header)
     if magic != MAGIC or place != offset or length == 0 or length % ALIGNMENT:
         return None
@@ -340,7 +341,7 @@ def end_of(header: bytes, offset: int) -> int | None:
 
 
 def link_of(whole: bytes) -> tuple[int, int]:
-    """Batch and seed: where in the chain the frame belongs."""
+    """The batch number and the seed, which give the frame's place in the checksum chain."""
     _, _, batch, _, seed = _PREFIX.unpack_from(whole)
     return batch, seed
 
@@ -358,16 +359,16 @@ def has_right_checksum(whole: bytes) -> bool:
 
 
 def has_no_other_damage(whole: bytes) -> bool:
-    """Whether a long frame with the right checksum has the right second one, too. Those of version 0.1.0 have none."""
+    """Whether the second checksum of a long frame matches. Long frames written by version 0.1.0 have none."""
     return len(whole) < HEADER_BYTES + LONG_BYTES or whole[-8:] == b"%08x" % adler32(memoryview(whole)[HEADER_BYTES:-8])
 
 
 def find_later(data: bytes, offset: int, batch_min: int) -> int | None:
-    """Where, at or behind `offset`, a frame of batch `batch_min` or later begins.
+    """Find the first frame at or after `offset` whose batch number is at least `batch_min`, and return its offset.
 
-    Its start is evidence enough, its checksum is not asked for: a frame that is bad too was still begun after the sync
-    of the one before it had returned. An old frame that a client stored as a value has another place or an earlier
-    batch.
+    The checksum is not verified. Even a damaged frame was begun only after the previous sync had returned, so its
+    header is evidence enough. An old frame that a client stored as a value does not match, because its header has
+    another offset or an earlier batch number.
     """
     start = offset
     while (start := data.find(MAGIC, start)) >= 0:
@@ -380,7 +381,7 @@ def find_later(data: bytes, offset: int, batch_min: int) -> int | None:
 
 
 def is_unused(data: bytes, offset: int) -> bool:
-    """Whether no frame was ever written at or behind `offset`. A few bits may have flipped there."""
+    """Whether no frame was ever written at or after `offset`. A few flipped bits are tolerated."""
     end = used_until(data, offset)
     return end - offset - data.count(0, offset, end) < _USED_BYTES_MIN
 
@@ -391,9 +392,9 @@ def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
         return True
     end = used_until(data, offset)
     announced = end_of(data[offset : offset + HEADER_BYTES], offset) if offset + HEADER_BYTES <= len(data) else None
-    # A header that makes no sense may lack the sector with its second part.
+    # If the header is invalid, it may span two sectors of which the second is missing.
     end = max(end, offset + HEADER_BYTES) if announced is None else min(offset + announced, len(data))
-    # A write that failed leaves the beginning. A short frame then has no record at all.
+    # A failed write leaves only the beginning of the frame. A short frame then has no record at all.
     if announced is not None and not any(data[max(offset + HEADER_BYTES, end - _CUT_BYTES_MIN) : end]):
         return True
     return any(not any(data[first:last]) for first, last in _sectors(offset, end, sector_bytes))
@@ -408,7 +409,7 @@ def lacks_only_sectors(data: bytes, offset: int, whole: bytes, sector_bytes: int
 
 
 def _sectors(offset: int, end: int, sector_bytes: int) -> Iterator[tuple[int, int]]:
-    """The parts into which the borders of sectors divide a range of bytes."""
+    """Split a byte range at sector boundaries."""
     while offset < end:
         sector_end = min(end, (offset // sector_bytes + 1) * sector_bytes)
         yield offset, sector_end
@@ -416,7 +417,7 @@ def _sectors(offset: int, end: int, sector_bytes: int) -> Iterator[tuple[int, in
 
 
 def used_until(data: bytes, offset: int) -> int:
-    """The end of what is not zero at or behind `offset`; `offset` itself when all of it is zero."""
+    """The offset just past the last non-zero byte, or `offset` if all bytes from there on are zero."""
     end = len(data)
     # Comparing blocks is ten times as fast as stripping bytes, and most of a segment is zeros.
     while end - offset >= len(_ZEROS) and data[end - len(_ZEROS) : end] == _ZEROS:

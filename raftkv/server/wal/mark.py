@@ -3,9 +3,9 @@
 The mark is a term, `lacks_before`. The member neither votes nor starts elections until its log has an entry of that
 term or a later one (raft/state.py). Then the mark is deleted.
 
-The mark is an empty file with the term in its name, and it is named like a segment with the highest possible number. So
-no version can overlook it: older ones miss the segments in between. Version 0.1.0 stops at that, and 0.3.0 takes it for
-damage and gives up its vote, too.
+The mark is an empty file with the term in its name. It is named like a segment with the highest possible number, so
+older versions cannot overlook it: to them, the segments in between are missing. Version 0.1.0 then stops. Version 0.3.0
+treats the gap as damage and also stops voting.
 """
 
 from os.path import join
@@ -29,7 +29,9 @@ def write(disk: Disk, directory: str, lacks_before: Term) -> None:
     if lacks_before:
         if lacks_before not in terms:
             disk.open(join(directory, segment_name(SEQUENCE, lacks_before)), create=True).close()
-        disk.sync_directory(directory)  # before the old one goes; also if an earlier process has not got that far
+        # The new mark must be durable before the old one is deleted. An earlier process may have created it without
+        # this sync.
+        disk.sync_directory(directory)
     for term in terms:
         if term != lacks_before:
             disk.unlink(join(directory, segment_name(SEQUENCE, term)))

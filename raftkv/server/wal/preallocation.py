@@ -1,4 +1,4 @@
-"""The next segment's file, made ahead, so that a change of segment does not wait and a full disk is noticed early.
+"""Preallocates the next segment's file, so that a segment switch does not wait and a full disk is noticed early.
 
 Its blocks are reserved and read as zeros. It has a temporary name until its first frame is durable (segment.py). After
 a crash it is deleted.
@@ -13,7 +13,8 @@ from raftkv.server.wal.disk import Disk, File
 from raftkv.server.wal.segment import NEXT_NAME, PROBE_NAME
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-_PROBE_EVERY: Final = 10  # questions, which come twice a second
+# Of the calls to `could_prepare`, which come twice a second, one in this many tries to create a file.
+_PROBE_EVERY: Final = 10
 
 
 def is_full(error: OSError) -> bool:
@@ -22,7 +23,7 @@ def is_full(error: OSError) -> bool:
 
 
 class NextSegment:
-    """At most one file. `file` is None while the disk had no room for it; `refusal` is the reason then."""
+    """Holds at most one preallocated file. While the disk has no room, `file` is None and `refusal` says why."""
 
     __slots__ = ("_directory", "_disk", "_free_bytes_refused", "_questions", "file", "path", "refusal", "size_bytes")
 
@@ -30,14 +31,14 @@ class NextSegment:
         self._disk = disk
         self._directory = directory
         self._free_bytes_refused = -1
-        self._questions = 0  # since the last attempt to make a file
+        self._questions = 0  # Counts the calls to `could_prepare`, for _PROBE_EVERY.
         self.path = join(directory, NEXT_NAME)
         self.refusal = ""
         self.file: File | None = None
         self.size_bytes = 0
 
     def prepare(self, size_bytes: int) -> None:
-        """Have a file of at least `size_bytes`, if the disk has room for it. Raises OSError when the disk is broken."""
+        """Preallocate a file of at least `size_bytes` if the disk has room. Raises OSError if the disk is broken."""
         assert size_bytes > 0, "a segment holds something"
         if self.size_bytes >= size_bytes:
             return
@@ -72,8 +73,8 @@ class NextSegment:
         free_bytes = self._free_bytes()
         if free_bytes < size_bytes or free_bytes > self._free_bytes_refused:
             return free_bytes >= size_bytes
-        # A quota or the number of open files refuses although the file system has room. Only an attempt shows when that
-        # is over, and no write will make one while writes are refused.
+        # A disk quota or the limit on open files can refuse a file although the file system has room. Only an attempt
+        # shows when that is over. No write makes such an attempt while writes are refused, so this method does.
         self._questions += 1
         if self._questions % _PROBE_EVERY:
             return False

@@ -1,10 +1,10 @@
-"""Recovery: read a directory of segments, cut a torn tail, and make sure that what was read is really on the disk.
+"""Recovery: read a directory of segments, discard a torn tail, and make sure that what was read is durable.
 
 `read_log` changes nothing, so the caller can still decide to stop. `recover` prepares an intact log for writing.
 
-What a process reads after a crash of the process may only be in the page cache, and after a failed fsync the cache
-calls clean what never reached the disk. So the last frame, the only one whose sync may not have returned, is written
-again from what was read, together with the zeros over the torn tail, and synced before the log is used.
+After a process crash, the data that is read may exist only in the page cache. After a failed fsync, the cache even
+marks pages as clean that never reached the disk. Only the sync of the last frame may not have returned. So that frame
+is written again, the torn tail is overwritten with zeros, and both are synced before the log is used.
 """
 
 from dataclasses import dataclass, field
@@ -31,35 +31,37 @@ class LogFiles:
     disk: Disk
     directory: str
     replay: Replay
-    end: SegmentEnd  # of the last segment
-    repaired: list[tuple[str, int, bytes]]  # path, offset and right content of each frame in which a bit had flipped
-    newest: int  # the highest number that a segment has or had
-    copy: Vote | None  # the file `vote`
+    end: SegmentEnd  # The end of the last segment.
+    # The path, offset and repaired content of each frame that had a flipped bit.
+    repaired: list[tuple[str, int, bytes]]
+    newest: int  # The highest sequence number that any segment has had.
+    copy: Vote | None  # The content of the file `vote`.
     is_copy_current: bool
     mark: Term  # see mark.py
-    has_mark_file: bool  # otherwise the mark is that of version 0.3.0, in the file `vote`
+    has_mark_file: bool  # If False, any mark comes from the file `vote`, where version 0.3.0 kept it.
 
     @property
     def damage(self) -> list[Corruption]:
-        """In the order of the log; empty if it is intact."""
+        """The damage that was found, in log order. It is empty if the log is intact."""
         return self.replay.damage
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What the log holds. `entries` are log_start_index + 1 and on, without gaps."""
+    """The content of the log. `entries` are contiguous from log_start_index + 1."""
 
     identity: Identity
     hard_state: HardState
     log_start_index: Index
     log_start_term: Term
     entries: list[Entry] = field(repr=False)
-    cut_bytes: int = 0  # the torn tail that was cut: an unfinished sync that was not acknowledged
-    segments: int = 0  # files
-    repaired_frames: int = 0  # in which a bit had flipped
+    cut_bytes: int = 0  # The size of the discarded torn tail, which an unfinished and unacknowledged sync left behind.
+    segments: int = 0  # The number of segment files.
+    repaired_frames: int = 0  # The number of frames in which a flipped bit was repaired.
     lacks_before: Term = 0  # see mark.py
     configuration: bytes = b""  # see vote.py
-    damage: Corruption | None = None  # this is what remains of a damaged log (damage.py)
+    # If set, the log had this damage, and this object holds what remains of it (damage.py).
+    damage: Corruption | None = None
 
     @property
     def last_index(self) -> Index:
@@ -72,7 +74,7 @@ class Recovered:
 
 @dataclass(slots=True)
 class Tail:
-    """Where writing goes on."""
+    """The position and state from which writing continues."""
 
     closed: list[Segment]
     active: Segment
@@ -90,9 +92,10 @@ def list_segments(disk: Disk, directory: str) -> list[tuple[int, str]]:
 
 
 def record_newest(disk: Disk, directory: str, sequence: int) -> None:
-    """Call it once the segment is durable. Raises OSError when the disk is broken.
+    """Write the sequence number of a new, durable segment to the file `newest`. Raises OSError if the disk is broken.
 
-    Neither synced nor needed: with an older number, or none because the disk is full, less is noticed.
+    The file only serves to detect that the newest segment was lost. It is not synced, and a full disk is ignored. If
+    the number is outdated or missing, such a loss may go unnoticed, but the log is still usable.
     """
     try:
         file = disk.open(join(directory, NEWEST_NAME), create=True)
@@ -109,7 +112,7 @@ def _recorded_newest(disk: Disk, directory: str) -> int:
     """The number in the file `newest`; 0 if it has none."""
     if NEWEST_NAME not in disk.list(directory):
         return 0
-    # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it
+    # The number is written twice, so that a flipped bit is not mistaken for a lost segment. Older versions wrote it
     # once.
     newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
     return int(newest) if newest.isdigit() and copies in ([], [newest]) else 0
@@ -134,7 +137,8 @@ def read_log(disk: Disk, directory: str) -> LogFiles:
         replay.interrupt(corruption(path, 0, f"segment {sequence + 1} after it is missing"))
     replay.finish(join(directory, names[0][1]))
     copy = vote.read(disk, directory)
-    # The copy is written before the log. So a log with a later term shows that it is outdated, whatever the proof says.
+    # The file `vote` is written before the log. If the log has a later term, the file is outdated, even if the proof
+    # file (vote.py) exists.
     last_term = max(stretch.state.term for stretch in replay.stretches)
     is_copy_current = copy is not None and copy.term >= last_term and vote.is_current(disk, directory)
     marked = mark.read(disk, directory)
@@ -143,7 +147,7 @@ def read_log(disk: Disk, directory: str) -> LogFiles:
 
 
 def contents(files: LogFiles) -> Recovered:
-    """What an intact log holds. Raises the first damage of another one."""
+    """The content of an intact log. For a damaged log, raises the first Corruption."""
     if files.damage:
         raise files.damage[0]
     replay = files.replay
@@ -165,7 +169,7 @@ def contents(files: LogFiles) -> Recovered:
 
 
 def add_side_files(recovered: Recovered, files: LogFiles) -> None:
-    """Add what the file `vote` and the mark say to what the frames say."""
+    """Merge the file `vote` and the mark into the state that was recovered from the frames."""
     hard_state, copy = recovered.hard_state, files.copy
     if copy is not None:
         if copy.is_newer_than(Vote(hard_state.term, hard_state.vote)):
@@ -177,7 +181,7 @@ def add_side_files(recovered: Recovered, files: LogFiles) -> None:
 
 
 def set_mark(recovered: Recovered, lacks_before: Term) -> None:
-    """The member may lack entries of earlier terms. It enters this one, and so leaves all that it took part in."""
+    """Set the mark, and move the member to its term, which is later than all terms that the member took part in."""
     recovered.lacks_before = lacks_before
     if recovered.hard_state.term < lacks_before:
         recovered.hard_state.term, recovered.hard_state.vote = lacks_before, NO_NODE
@@ -198,7 +202,7 @@ def recover(files: LogFiles) -> Tail:
     file = disk.open(join(directory, active.name))
     try:
         _make_durable(disk, directory, file, files.end)
-        record_newest(disk, directory, active.sequence)  # it may be missing, behind or damaged
+        record_newest(disk, directory, active.sequence)  # The file `newest` may be missing, outdated or damaged.
     except BaseException:
         file.close()
         raise

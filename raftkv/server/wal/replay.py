@@ -1,12 +1,11 @@
 """Replay: from the bytes of the segments, oldest first, to the log that they describe. Sans-IO.
 
-Later records win: entries replace the suffix that they overlap, a snapshot replaces everything. Only the last segment
-may end in a torn frame (see frame.py for the rule).
+Later records win: entries replace the suffix that they overlap, and a snapshot replaces everything. Only the last
+segment may end in a torn frame (see frame.py).
 
-Damage is a bad frame anywhere else, a broken chain, or a missing segment. It does not end the replay, because the
-frames behind it may hold all that is still needed. It ends one stretch of frames, and the next good frame begins
-another. damage.py decides what the stretches are worth. Intact frames that make no sense to this version raise
-Corruption.
+Damage is a bad frame anywhere else, a broken checksum chain, or a missing segment. The replay continues after damage,
+because later frames may hold all that is needed. Damage ends one stretch of frames, and the next good frame begins
+another. damage.py decides which stretch to use. Intact frames that this version cannot decode raise Corruption.
 """
 
 from dataclasses import dataclass, field
@@ -20,22 +19,22 @@ from raftkv.server.wal.frame import Identity, LogStart, LogState, Record, Segmen
 from raftkv.server.wal.segment import Segment, corruption
 
 _FIRST_BATCH: Final = 1
-# Each bad frame takes milliseconds. With more, the rest of each damaged segment counts as lost.
+# Skipping a bad frame takes milliseconds. Beyond this many, the rest of each damaged segment counts as lost.
 _DAMAGED_PLACES_MAX: Final = 100
 
 
 @dataclass(slots=True)
 class SegmentEnd:
-    """Where the frames of a segment end. Between `offset` and `used_until` lies a torn frame, if these differ.
+    """Where the frames of a segment end. If `offset` and `used_until` differ, a torn frame lies between them.
 
-    `data`: the segment, with the bits flipped back in the frames at `repaired`.
+    `data` is the content of the segment, with the frames listed in `repaired` already corrected.
     """
 
     data: bytes
     last_frame_offset: int = 0
     offset: int = 0
     used_until: int = 0
-    repaired: list[tuple[int, int]] = field(default_factory=list)  # offset and end
+    repaired: list[tuple[int, int]] = field(default_factory=list)  # The start and end offsets of repaired frames.
 
 
 @dataclass(slots=True)
@@ -47,10 +46,10 @@ class Stretch:
 
     state: LogState = field(default_factory=LogState)
     entries: list[Entry] = field(default_factory=list)
-    # The index before entries[0]. It is above the log start if older frames are missing, and None until a record has
-    # told where the log ends.
+    # The index before entries[0]. It is above the log start if older frames are missing. It is None until a record has
+    # shown where the log ends.
     base: Index | None = None
-    knows_vote: bool = False  # a record has told term and vote
+    knows_vote: bool = False  # True once a record has supplied the term and the vote.
 
 
 class Replay:
@@ -64,20 +63,21 @@ class Replay:
         self.segments: list[Segment] = []
         self.batch = 0
         self.seed = 0
-        self._is_chained = False  # the next frame has to continue `batch` and `seed`
-        self._end = ("", 0)  # of the segment before: path and offset
+        self._is_chained = False  # True if the next frame must continue from `batch` and `seed`.
+        self._end = ("", 0)  # The path of the previous segment and the offset at which its frames end.
 
     def add_segment(self, path: str, name: str, sequence: int, data: bytes, *, is_last: bool) -> SegmentEnd:
-        """Replay one segment. Raises Corruption if it is intact, but not understood or not of this log."""
+        """Replay one segment. Raises Corruption if it is intact but cannot be decoded or belongs to another log."""
         if self.segments and sequence != (before := self.segments[-1].sequence) + 1:
-            if sequence == before:  # nothing tells which of them is current
+            if sequence == before:  # There is no way to tell which of the two files is current.
                 raise corruption(path, 0, "two files have this number")
             self.interrupt(corruption(path, 0, f"segment {before + 1} before it is missing"))
-        segment = Segment(name, sequence, 0, 0)  # its header has the size
+        segment = Segment(name, sequence, 0, 0)  # The size is set when the header is read.
         self.segments.append(segment)
         end = SegmentEnd(data)
         self._add_frames(path, end, is_last)
-        # Without its header the size is not known. But a segment is never written up to its last byte.
+        # If the header is lost, the size is unknown. A truncation still shows, because frames never fill a segment to
+        # its last byte.
         if len(data) < segment.size_bytes or (not segment.size_bytes and end.offset + frame.HEADER_BYTES > len(data)):
             self.interrupt(corruption(path, len(data), "it was cut short"))
         segment.last_index = self.stretches[-1].state.last_index
@@ -85,13 +85,16 @@ class Replay:
         return end
 
     def interrupt(self, damage: Corruption) -> None:
-        """Frames are missing here: nothing that was replayed so far is known to hold behind this place."""
+        """Record damage and begin a new stretch.
+
+        The state replayed so far may not be valid after the missing frames.
+        """
         self.damage.append(damage)
         self.stretches.append(Stretch())
         self._is_chained = False
 
     def finish(self, path: str) -> None:
-        """All segments are in. Entries that are missing behind the log start are damage, too."""
+        """End the replay after the last segment. Missing entries after the log start count as damage."""
         last = self.stretches[-1]
         if not self.damage and last.base is not None and last.base > last.state.start_index:
             missing = f"the entries {last.state.start_index + 1} to {last.base} are in no file"
@@ -99,7 +102,7 @@ class Replay:
         assert last.base is None or last.state.last_index == last.base + len(last.entries), "the log has no gaps"
 
     def _add_frames(self, path: str, end: SegmentEnd, is_last: bool) -> None:
-        """Replay all good frames of a segment, and move `end` behind the last one."""
+        """Replay all good frames of a segment, and move `end` past the last one."""
         while True:
             found = frame.decode(memoryview(end.data), end.offset) or self._flip_back(end, is_last)
             if found is None:
@@ -108,16 +111,16 @@ class Replay:
                 continue
             damage = self._check_header(path, found) if end.offset == 0 else self._check_chain(path, end, found)
             if damage is not None:
-                # An intact frame at a wrong place was written for another file, and so may be those that follow it.
+                # An intact frame in the wrong place was written for another file. The frames after it may be, too.
                 self.interrupt(damage)
                 return
             self._apply_frame(path, end.offset, found)
             end.last_frame_offset, end.offset = end.offset, found.end
 
     def _check_header(self, path: str, first: frame.Frame) -> Corruption | None:
-        """The damage if this is not the first frame of the segment.
+        """Check that `first` is the first frame of this segment. Returns the damage if it is not.
 
-        A header that is right begins a stretch if it has to.
+        If the header is valid but does not continue the previous segment, a new stretch begins.
         """
         segment = self.segments[-1]
         try:
@@ -132,7 +135,7 @@ class Replay:
             raise corruption(path, 0, f"it belongs to {header.identity}, the files before it to {self.identity}")
         self.identity, segment.size_bytes = header.identity, header.size_bytes
         if self._is_chained:
-            # Only a stretch that has lost no frame knows the whole state that the header repeats.
+            # The state in the header can be compared only if no earlier frame was lost.
             has_other_state = not self.damage and header.state != self.stretches[-1].state
             if first.batch != self.batch + 1 or first.seed != self.seed or has_other_state:
                 self.interrupt(corruption(*self._end, f"frames are missing: {segment.name} goes on from a later one"))
@@ -144,7 +147,10 @@ class Replay:
         return corruption(path, end.offset, f"batch {found.batch} does not follow batch {self.batch}")
 
     def _flip_back(self, end: SegmentEnd, is_last: bool) -> frame.Frame | None:
-        """The bad frame at `end.offset` as it was written; None if it has more damage than a bit, or there is none."""
+        """Repair a flipped bit in the frame at `end.offset`.
+
+        Returns None if there is no frame or it has other damage.
+        """
         data, offset = end.data, end.offset
         whole = flipped_bit.repaired(memoryview(data), offset)
         if whole is None or (offset and self._is_chained and frame.link_of(whole) != (self.batch + 1, self.seed)):
@@ -159,13 +165,14 @@ class Replay:
         return self._later_frame(data, offset) is None and frame.was_cut_off(data, offset, self._sector_bytes)
 
     def _later_frame(self, data: bytes, offset: int) -> int | None:
-        """The bad frame at `offset` would be batch + 1, so what proves that it had been acknowledged is batch + 2 or
-        later.
+        """Find a frame that proves that the bad frame at `offset` had been acknowledged.
+
+        The bad frame would have the number `batch + 1`, so the proof needs `batch + 2` or higher.
         """
         return frame.find_later(data, offset + frame.ALIGNMENT, self.batch + 2)
 
     def _skip_bad_frame(self, path: str, end: SegmentEnd, is_last: bool) -> bool:
-        """There is no good frame at `end.offset`. Move it to a later frame; False if there is none."""
+        """Move `end.offset` from a bad or missing frame to a later frame. Returns False if there is none."""
         data, offset = end.data, end.offset
         end.used_until = frame.used_until(data, offset)
         later = self._later_frame(data, offset) if end.used_until > offset else None
@@ -174,24 +181,24 @@ class Replay:
             self.interrupt(corruption(path, 0, what))
         elif later is not None:
             self.interrupt(corruption(path, offset, f"a bad frame, with a later one behind it at byte {later}"))
-        elif is_last:  # whether an older segment lacks frames at its end, the header of the next one says
+        elif is_last:  # For an older segment, the header of the next one shows whether frames are missing at its end.
             self._check_tail(path, data, offset)
         if later is not None:
             end.offset = later
         return later is not None
 
     def _check_tail(self, path: str, data: bytes, offset: int) -> None:
-        """No frame follows `offset` in the log: a clean end, a torn frame, or damage."""
+        """Decide whether the log ends at `offset` cleanly, with a torn frame, or with damage."""
         if not frame.was_cut_off(data, offset, self._sector_bytes):
             self.interrupt(corruption(path, offset, "its last frame, which was written whole"))
             return
         whole = flipped_bit.repaired(memoryview(data), offset)
         if whole is None or frame.link_of(whole) != (self.batch + 1, self.seed):
             return
-        # One bit makes the frame good. If a sector that reads as zeros would have that bit, then this is exactly what a
-        # torn write leaves. Otherwise the bit has flipped in a frame that has zeros of its own, or the checksum fits by
-        # chance: in one torn frame of 32,000 with 16 KiB, and less often in shorter ones. These two cannot be told
-        # apart.
+        # Flipping one bit makes the frame valid. If that bit is in a sector that reads as zeros, this is an ordinary
+        # torn write. Otherwise there are two cases that cannot be told apart. Either a bit flipped in a frame whose
+        # data contains zeros, or the checksum of a torn frame matches by chance. That happens for one in 32,000 torn
+        # frames of 16 KiB, and less often for shorter ones.
         if not frame.lacks_only_sectors(data, offset, whole, self._sector_bytes):
             self.interrupt(corruption(path, offset, "its last frame may be damaged, or a write that was not finished"))
 
@@ -204,7 +211,7 @@ class Replay:
             raise corruption(path, offset, str(error)) from error
 
     def _apply(self, record: Record, stretch: Stretch) -> None:
-        """One record. Raises ValueError when it does not fit to those before."""
+        """Apply one record. Raises ValueError if it is inconsistent with the earlier records."""
         state = stretch.state
         if type(record) is list:
             self._apply_entries(record, stretch)
@@ -218,7 +225,8 @@ class Replay:
             stretch.base = state.last_index = state.start_index = record.index
             state.start_term = record.term
             self._forget_from(1)
-        elif type(record) is SegmentHeader and record.sequence:  # without one it is a checksum (frame.begin_check)
+        # A header with sequence 0 only carries a checksum (frame.begin_check).
+        elif type(record) is SegmentHeader and record.sequence:
             stretch.state, stretch.knows_vote = record.state.copy(), True
             if stretch.base is None:
                 stretch.base = record.state.last_index

@@ -5,8 +5,8 @@ index of the first entry that the file may hold, for people who look at the dire
 its first frame is durable. A crash before that leaves a file called NEXT_NAME, which holds nothing acknowledged and is
 deleted. Therefore the first frame of a named segment is never torn, and a bad one is corruption.
 
-The first frame repeats identity, hard state and log start, so that older segments can go; then it holds the batch that
-no longer fitted into the segment before, with the checksum chain carried on.
+The first frame repeats the identity, the hard state and the log start, so that older segments can be deleted. It also
+holds the batch that did not fit into the previous segment, and it continues the checksum chain.
 """
 
 import re
@@ -19,12 +19,11 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv.server.wal.frame import MARK_BYTES, padded
 
 NEXT_NAME: Final = "next.tmp"
-PROBE_NAME: Final = "probe.tmp"  # made and deleted at once, to learn whether there is room
-NEWEST_NAME: Final = "newest"  # holds the number of the newest segment, so that it is noticed when that one is missing
-DAMAGED_SUFFIX: Final = ".damaged"  # of the segments of a damaged log, once a new log has taken its place
+PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to test whether there is room.
+NEWEST_NAME: Final = "newest"  # This file holds the number of the newest segment, so that its loss is noticed.
+DAMAGED_SUFFIX: Final = ".damaged"  # The segments of a damaged log get this suffix once a new log has replaced it.
 
-# The end of every segment is kept for log start marks: with the disk full, compaction must still be able to say what
-# may go.
+# The end of every segment is reserved for log start records, so that compaction works even on a full disk.
 RESERVE_BYTES: Final = 16 * padded(MARK_BYTES)
 
 ADVICE: Final = f"do not edit or remove it by hand, and {REPLACE_MEMBER}"
@@ -34,13 +33,13 @@ _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 @dataclass(slots=True)
 class Segment:
-    """A named segment. `last_index`: the last of its entries that a replay still needs; replaced ones do not count."""
+    """A segment file. `last_index` is its last entry that a replay still needs; replaced entries do not count."""
 
     name: str
     sequence: int
     size_bytes: int
     last_index: Index
-    is_of_damaged_log: bool = False  # when it is obsolete, it is renamed and not deleted
+    is_of_damaged_log: bool = False  # An obsolete segment of a damaged log is renamed instead of deleted.
 
 
 def segment_name(sequence: int, first_index: Index) -> str:
@@ -55,7 +54,7 @@ def parse_name(name: str) -> tuple[int, Index] | None:
 
 
 def corruption(path: str, offset: int, what: str) -> Corruption:
-    """The one message about damage: which file, where, and what to do.
+    """Build the error for any damage to the log. It names the file and the offset, and says what to do.
 
     The detail `found` is the message without the advice.
     """

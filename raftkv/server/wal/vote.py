@@ -1,14 +1,14 @@
 """The file `vote`: a second copy of term and vote, and of the configuration, for a member whose other data is damaged.
 
-A member votes once in a term (3.4). If its log is damaged, its last vote may be in the damaged part. So each new term
-or vote is written here first, before the frame of the log. If only one of the two reaches the disk, the vote was not
-given yet, and counts as given. The file has the same content twice, in sectors of their own.
+A member votes once per term (3.4), but its last vote may be in a damaged part of the log. So each new term or vote is
+written here first, then to the log. If only one write reaches the disk, the vote was not sent yet but counts as cast.
+The file holds two copies of its content, in separate sectors.
 
-`configuration`: the one before the first entry of the log. The store has it, too, but it may be damaged, and a member
-that counts votes by an outdated configuration could win an election beside another leader (4.1).
+`configuration` is the one in effect before the first entry of the log. The store has it too, but may be damaged. A
+member that counts votes by an outdated configuration could become a second leader (4.1).
 
 Version 0.1.0 does not update this file, so it is outdated after a rollback. The empty file `vote-is-current.tmp` proves
-that it is not: every older version deletes the files with this suffix, durably, before it writes to the log.
+that it is current, because every older version durably deletes `*.tmp` files before it writes to the log.
 """
 
 import struct
@@ -25,11 +25,11 @@ NAME: Final = "vote"
 PROOF_NAME: Final = "vote-is-current.tmp"
 
 _OFFSETS: Final = (0, 4096)
-_VOTE: Final = struct.Struct("<4sQQQI")  # the last field is the checksum of the others
+_VOTE: Final = struct.Struct("<4sQQQI")  # The last field is the checksum of the others.
 _CHECKED: Final = _VOTE.size - 4
-_CONFIGURATION_AT: Final = 512  # behind each copy of the vote
+_CONFIGURATION_AT: Final = 512  # The offset of the configuration from the start of each copy of the vote.
 _CONFIGURATION_BYTES_MAX: Final = 3584
-_SIZE: Final = struct.Struct("<II")  # and checksum
+_SIZE: Final = struct.Struct("<II")  # The size and the checksum of the configuration.
 _FILE_BYTES: Final = 8192
 _MAGIC: Final = b"Vote"
 
@@ -40,8 +40,8 @@ class Vote:
 
     term: Term
     vote: NodeId
-    lacks_before: Term = 0  # where version 0.3.0 kept the mark (mark.py), and never cleared it
-    configuration: bytes = b""  # empty: not known
+    lacks_before: Term = 0  # Version 0.3.0 kept the mark (mark.py) in this field and never cleared it.
+    configuration: bytes = b""  # Empty if the configuration is unknown.
 
     def is_newer_than(self, other: "Vote") -> bool:
         """Whether the member has entered a later term, or has voted in this one, since `other`."""
@@ -49,7 +49,7 @@ class Vote:
 
 
 def read(disk: Disk, directory: str) -> Vote | None:
-    """The copy; None if there is none, as in logs of version 0.1.0, or if it is damaged. Raises OSError."""
+    """Read the file. Returns None if it is damaged or missing, as in logs of version 0.1.0. Raises OSError."""
     if NAME not in disk.list(directory):
         return None
     file = disk.open(join(directory, NAME))
@@ -58,7 +58,7 @@ def read(disk: Disk, directory: str) -> Vote | None:
         configurations = [_decode_configuration(file, offset + _CONFIGURATION_AT) for offset in _OFFSETS]
     finally:
         file.close()
-    # After a crash in the middle of a write they may differ.
+    # The two copies may differ after a crash in the middle of a write.
     newest = max((vote for vote in votes if vote is not None), key=lambda vote: (vote.term, vote.vote), default=None)
     return newest and replace(newest, configuration=configurations[0] or configurations[1])
 
@@ -80,9 +80,9 @@ def _decode_configuration(file: File, offset: int) -> bytes:
 
 
 def write(file: File, vote: Vote) -> None:
-    """Replace all but the configuration durably: both copies at once, because a sector is written or not.
+    """Durably replace everything except the configuration. Raises OSError.
 
-    Raises OSError.
+    One sync covers both copies, because each fits into a sector, which is written atomically.
     """
     fields = _VOTE.pack(_MAGIC, vote.term, vote.vote, vote.lacks_before, 0)[:_CHECKED]
     for offset in _OFFSETS:
@@ -91,9 +91,9 @@ def write(file: File, vote: Vote) -> None:
 
 
 def write_configuration(file: File, configuration: bytes) -> None:
-    """Replace it durably, one copy after the other. Raises OSError."""
+    """Durably replace the configuration, one copy after the other. Raises OSError."""
     if _SIZE.size + len(configuration) > _CONFIGURATION_BYTES_MAX:
-        configuration = b""  # of hundreds of members: then it is not known
+        configuration = b""  # It takes hundreds of members to get here. The configuration is then saved as unknown.
     for offset in _OFFSETS:
         file.pwritev((_SIZE.pack(len(configuration), crc32(configuration)), configuration), offset + _CONFIGURATION_AT)
         file.fdatasync()
@@ -105,7 +105,10 @@ def is_current(disk: Disk, directory: str) -> bool:
 
 
 def declare_current(disk: Disk, directory: str) -> None:
-    """Call it once the whole file is current and durable. On a full disk nothing is proven. Raises OSError."""
+    """Create the proof file, unless the disk is full. Raises OSError.
+
+    Call this only once the whole file `vote` is current and durable.
+    """
     if is_current(disk, directory):
         return
     try:
@@ -117,7 +120,7 @@ def declare_current(disk: Disk, directory: str) -> None:
 
 
 def open_file(disk: Disk, directory: str) -> File | None:
-    """The file, made if it is missing. None: the disk is too full for a new one. Raises OSError."""
+    """Open the file, creating it if needed. Returns None if the disk is too full to create it. Raises OSError."""
     path = join(directory, NAME)
     if NAME in disk.list(directory):
         file = disk.open(path)

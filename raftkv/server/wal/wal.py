@@ -1,12 +1,12 @@
 """The write-ahead log: buffers what a save holds, and makes it durable with one write and one fdatasync per batch.
 
-Synchronous, and used by one thread (only `has_space` may be read by others). Everything written before a `sync` that
-returned survives a crash. After a failed fsync the content of the file is unknown, because a retried fsync may report
-success for pages that were dropped. So the log ends there: every later call raises DiskFailure, and the process has to
-end. A full disk raises NoSpace instead, and the buffer is kept.
+The log is synchronous and used by one thread; others may only read `has_space`. Everything written before a successful
+`sync` survives a crash. After a failed fsync the content of the file is unknown, because a retry may report success for
+pages that were dropped. Every later call then raises DiskFailure, and the process must exit. A full disk raises NoSpace
+instead, and the buffer is kept.
 
-When a segment is full: the batch goes into the next file, prepared ahead, together with the header; that file is
-synced, then renamed to its name, then the directory is synced. So a batch is never spread over two files.
+When a segment is full, the batch and a header go into the preallocated next file. That file is synced and renamed, and
+then the directory is synced. So a batch never spans two files.
 """
 
 from dataclasses import dataclass, field, replace
@@ -36,9 +36,10 @@ from raftkv.server.wal.recovery import (
 from raftkv.server.wal.segment import DAMAGED_SUFFIX, NEXT_NAME, RESERVE_BYTES, Segment, segment_name
 from raftkv.server.wal.vote import Vote
 
-# ext4 and XFS need a journal commit for each sync into blocks that were only reserved, which takes half as long again.
-# So a frame of some size writes zeros ahead of itself for those that follow. They read as zeros in any case. Smaller
-# frames share a block, and larger ones would only double what is written.
+# ext4 and XFS need a journal commit for each sync into blocks that were only preallocated, which makes the sync 50 %
+# slower. So a medium-sized frame also writes zeros into the blocks that the next frames will use. This changes no
+# content, because those blocks read as zeros anyway. Small frames do not need this, because they share a block. For
+# large frames it would only double the bytes written.
 ZEROED_AHEAD_BYTES: Final = 256 * KIB
 _ZEROS: Final = bytes(ZEROED_AHEAD_BYTES)
 _AHEAD_OF_FRAME_BYTES: Final = range(4 * KIB, 64 * KIB)
@@ -51,8 +52,9 @@ class _Batch:
     state: LogState
     records: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
-    replaced_from: Index | None = None  # older segments are not needed from here on, once this is durable
-    last_term: Term = 0  # of the entries or the snapshot that it ends with
+    # Once the batch is durable, older segments are not needed for entries from this index on.
+    replaced_from: Index | None = None
+    last_term: Term = 0  # The term of the last entry or snapshot in the batch.
 
 
 @dataclass(slots=True)
@@ -101,7 +103,7 @@ class Wal:
         self._segment_bytes = limits.wal_segment_bytes
         self._closed = tail.closed
         self._active = tail.active
-        self.active_path = join(directory, tail.active.name)  # of the file that the last sync has written
+        self.active_path = join(directory, tail.active.name)  # The file that the last sync wrote to.
         self._file = tail.file
         self._offset = self._zeroed_until = tail.offset
         self._batch_number = tail.batch
@@ -114,8 +116,8 @@ class Wal:
         self._sealed = False
         self._failure: str | None = None
         self._vote_file: File | None = None
-        self._vote = Vote(0, NO_NODE)  # what the file says
-        self._configurations: list[tuple[Index, bytes]] = []  # of the log, oldest first
+        self._vote = Vote(0, NO_NODE)  # The current content of the file `vote`.
+        self._configurations: list[tuple[Index, bytes]] = []  # The configurations in the log, oldest first.
         self._lacks_before: Term = 0  # the mark (mark.py)
 
     @staticmethod
@@ -172,9 +174,9 @@ class Wal:
 
     @classmethod
     def resume(cls, files: LogFiles, limits: Limits) -> tuple["Wal", Recovered]:
-        """An intact log and what it holds.
+        """Open an intact log for writing, and return it with its content.
 
-        Whose it is, the caller compares. Raises Corruption, NoSpace, DiskFailure.
+        The caller checks that the log's identity is this member's. Raises Corruption, NoSpace, DiskFailure.
         """
         recovered = contents(files)
         try:
@@ -187,7 +189,8 @@ class Wal:
         wal._note_configurations(recovered.entries)
         wal._prepare()
         if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
-            # Only the copy has this vote. The member is going to act on it, so it must be where every version finds it.
+            # Only the file `vote` has this term and vote. The member will act on them, so they must also be in the log,
+            # where every version finds them.
             wal.write(hard_state, (), None)
             try:
                 wal.sync()
@@ -200,9 +203,9 @@ class Wal:
     def replace_damaged(cls, files: LogFiles, remains: Recovered, configuration: bytes, limits: Limits) -> "Wal":
         """A new log with the remains of a damaged one (damage.py). Raises NoSpace, DiskFailure.
 
-        Only the mark is written now: a start that reads the same files again comes to the same remains. The first sync
-        writes the new log as the next segment, and then renames the old ones. `configuration`: the one before its first
-        entry; empty if it is not known.
+        Only the mark is written now, because another start would derive the same remains from the same files. The first
+        sync writes the new log as the next segment and then renames the old segments. `configuration` is the one in
+        effect before the first entry, or empty if it is unknown.
         """
         disk, directory, index = files.disk, files.directory, remains.log_start_index
         *closed, last = [Segment(old.name, files.newest, 0, 0, is_of_damaged_log=True) for old in files.replay.segments]
@@ -213,18 +216,21 @@ class Wal:
             tail = Tail(closed, last, file, 0, files.replay.batch + 1, 0, state)
             wal = cls(disk, directory, remains.identity, limits, tail)
             wal._set_mark(remains.lacks_before)
-            saved = damage.last_vote(files)  # the term of the mark is saved with the new log
+            saved = damage.last_vote(files)  # The mark's term is not saved here, but with the new log.
             wal._open_vote(Vote(saved.term, saved.vote, 0, remains.configuration), files)
         except OSError as error:
             raise _startup_error(f"the damaged log in {directory} cannot be replaced", error) from error
         wal._configurations = [(index, configuration)]
         wal.write(remains.hard_state, remains.entries, None)
-        wal._pending.replaced_from = 1  # as after a snapshot
+        wal._pending.replaced_from = 1  # All older segments become obsolete, as after a snapshot.
         wal._prepare()
         return wal
 
     def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
-        """Make the file `vote` current, whatever version wrote it last. The mark is durable by now. Raises OSError."""
+        """Bring the file `vote` up to date, whichever version wrote it last.
+
+        The mark must be durable. Raises OSError.
+        """
         self._vote = current
         self._vote_file = vote.open_file(self._disk, self._directory)
         if self._vote_file is None:
@@ -235,7 +241,7 @@ class Wal:
         vote.declare_current(self._disk, self._directory)
 
     def _set_mark(self, lacks_before: Term) -> None:
-        """Raises OSError."""
+        """Replace the mark durably; 0 deletes it. Raises OSError."""
         mark.write(self._disk, self._directory, lacks_before)
         self._lacks_before = lacks_before
 
@@ -245,38 +251,38 @@ class Wal:
 
     @property
     def last_index(self) -> Index:
-        """Of the last entry written, durable or not."""
+        """The index of the last written entry, whether it is durable or not."""
         return self._pending.state.last_index
 
     @property
     def log_start_index(self) -> Index:
-        """Entries up to here are compacted. It lags behind `compact` while the disk is too full to write the mark."""
+        """The last compacted index. It lags behind `compact` while the disk is too full to record the new start."""
         return self._pending.state.start_index
 
     @property
     def segments(self) -> int:
-        """Named files."""
+        """The number of segment files, not counting the preallocated one."""
         return len(self._closed) + 1
 
     @property
     def has_space(self) -> bool:
-        """False while the disk has no room for the next segment: refuse new client writes.
+        """False while the disk has no room for the next segment. New client writes must then be refused.
 
-        Elections, transfers of leadership and compaction still fit into the rest of the active one. May be read by any
-        thread.
+        Elections, leadership transfers and compaction still fit into the rest of the active segment. Any thread may
+        read this property.
         """
         return not self._refused and self._failure is None and self._next.could_prepare(self._segment_bytes)
 
     @property
     def refusal(self) -> str:
-        """What refused the next segment; empty if nothing did."""
+        """The reason why the next segment could not be created, or an empty string."""
         return self._next.refusal
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> None:
         """Buffer one save; nothing reaches the disk before `sync`.
 
-        `snapshot`: it replaces the whole log, `entries` follow it. If entries[0].index is not behind the last one, the
-        suffix is replaced. Raises DiskFailure once the log has ended.
+        A `snapshot` replaces the whole log, and `entries` follow it. If the log already has the index of entries[0],
+        the entries replace the log from there on. Raises DiskFailure once the log has failed or is closed.
         """
         if self._failure is not None:
             self._check()
@@ -335,15 +341,15 @@ class Wal:
         return written
 
     def compact(self, index: Index, term: Term) -> None:
-        """Entries up to `index`, whose entry has `term`, are not needed any more.
+        """Drop the entries up to `index`, which must be synced. `term` is the term of that entry.
 
-        Records that durably, then deletes the segments that hold nothing else. `index` must have been synced. With the
-        disk so full that not even a mark fits, nothing happens, unless it would free a segment. Raises NoSpace,
+        The new log start is recorded durably, and then the segments without needed entries are deleted. On a full disk,
+        the record uses the segment's reserve only if it frees a segment; otherwise nothing happens. Raises NoSpace,
         DiskFailure.
         """
         self._check()
         if self._active.is_of_damaged_log:
-            return  # the new log is not written yet
+            return  # The log that replaces the damaged one is not written yet.
         if self._incomplete is not None:
             self._complete_frame()
         if index > self._pending.state.start_index:
@@ -354,14 +360,15 @@ class Wal:
     def close(self) -> None:
         """Close the files. What was not synced is dropped, as in a crash.
 
-        Leaves one more frame behind the last, if it can, so that damage to the last one is known from a torn tail. That
-        frame says where the log ends, so damage to entries that the store has costs nothing (damage.py).
+        If possible, a final frame is appended, so that damage to the last real frame is not mistaken for a torn tail.
+        The final frame says where the log ends, so damage to entries that the store has applied loses nothing
+        (damage.py).
         """
         try:
             if self._failure is None and self._incomplete is None and not self._sealed:
                 self._seal()
         except (NoSpace, DiskFailure):
-            pass  # no caller waits for what it held
+            pass  # No caller depends on the final frame.
         finally:
             self._failure = self._failure or f"the log in {self._directory} is closed"
             self._file.close()
@@ -370,7 +377,7 @@ class Wal:
                 self._vote_file.close()
 
     def keep_configuration(self, configuration: Configuration) -> None:
-        """The one of the store, for a log that was compacted by a version without a current copy.
+        """Copy the store's configuration to the file `vote`, after an older version compacted the log without doing so.
 
         Raises NoSpace, DiskFailure.
         """
@@ -386,7 +393,7 @@ class Wal:
                 known.append((entry.index, bytes(entry.data)))
 
     def _copy_vote(self, state: LogState) -> None:
-        """Before the frame, so that no damage of the log takes the last copy of a vote that was given."""
+        """Write term and vote to the file `vote` before the log, so that log damage cannot lose a sent vote."""
         new = replace(self._vote, term=state.term, vote=state.vote)
         if self._vote_file is not None:
             try:
@@ -396,9 +403,9 @@ class Wal:
         self._vote = new
 
     def _copy_configuration(self, start_index: Index) -> None:
-        """Before its entry is compacted.
+        """Copy the configuration at `start_index` to the file `vote`, before its entry is compacted.
 
-        One that is newer than the log's beginning does no harm: the log has its entry.
+        It does no harm if the copy is newer than the start of the log, because the log then has its entry, too.
         """
         known = self._configurations
         while len(known) > 1 and known[1][0] <= start_index:
@@ -416,7 +423,7 @@ class Wal:
         return self._offset + frame.padded(batch.size_bytes) + reserve_bytes <= self._active.size_bytes
 
     def _start_frame(self, batch: _Batch) -> None:
-        """Lay the frame out. From here on it is completed unchanged, or a rest of it would stay behind as damage."""
+        """Encode the next frame. It must then be completed unchanged, or a partial write would remain as damage."""
         assert self._incomplete is None, "frames are completed in order"
         header, body, checksum = frame.encode(
             batch.records, batch=self._batch_number + 1, offset=self._offset, seed=self._seed
@@ -445,7 +452,10 @@ class Wal:
         return size_bytes
 
     def _zeros_after(self, size_bytes: int) -> bytes:
-        """What to write behind a frame of this size; empty while it fits into blocks that were written."""
+        """The zeros to write after a frame of this size.
+
+        Empty if the frame fits into blocks that were already written.
+        """
         end = self._offset + size_bytes
         if end <= self._zeroed_until or size_bytes not in _AHEAD_OF_FRAME_BYTES:
             return b""
@@ -467,7 +477,7 @@ class Wal:
                 self._fail(error)
 
     def _rotate(self, batch: _Batch) -> int:
-        """Write the batch as the first frame of the next segment. Until then NoSpace leaves all as it was."""
+        """Write the batch as the first frame of the next segment. If this raises NoSpace, the log is unchanged."""
         assert self._incomplete is None, "the old segment ends with a whole frame"
         sequence, state = self._active.sequence + 1, self._synced
         header_bytes = len(frame.encode_segment(SegmentHeader(self._identity, sequence, 0, state)))
@@ -487,7 +497,8 @@ class Wal:
         try:
             written = file.pwritev((header, body), 0)
         except OSError as error:
-            self._next.close()  # the first frame of a later attempt may be shorter than what this one left in the file
+            # The file is not reused, because a later first frame may be shorter than what this attempt left in it.
+            self._next.close()
             self._refuse(error)
         try:
             file.fdatasync()
@@ -514,9 +525,9 @@ class Wal:
         return written
 
     def _prepare(self, size_bytes: int = 0) -> None:
-        """Have the next file ready, of the usual size or a larger one that is needed.
+        """Preallocate the next segment with the usual size, or with `size_bytes` if that is larger.
 
-        With a full disk there is none after.
+        If the disk is full, there is no next file afterwards.
         """
         try:
             self._next.prepare(max(self._segment_bytes, size_bytes))
@@ -524,7 +535,7 @@ class Wal:
             self._fail(error)
 
     def _record_start(self, start: LogStart) -> None:
-        """Make the mark durable as a frame of its own, in the reserve if need be."""
+        """Make the new log start durable in a frame of its own, using the segment's reserve if necessary."""
         state = self._synced.copy()
         state.start_index, state.start_term = start.index, start.term
         self._copy_configuration(start.index)
@@ -548,8 +559,9 @@ class Wal:
         self._pending.state.start_index, self._pending.state.start_term = start.index, start.term
 
     def _delete_obsolete(self) -> None:
-        """Delete the segments up to the first that is still needed, each durably before the next: no holes after a
-        crash.
+        """Delete the segments before the first one that is still needed.
+
+        Each deletion is durable before the next begins, so that a crash leaves no gap.
         """
         deleted = False
         while self._closed and self._closed[0].last_index <= self._synced.start_index:
@@ -577,7 +589,7 @@ class Wal:
             self._sealed = True
 
     def _refuse(self, error: OSError) -> NoReturn:
-        """A write failed: for now, or for good."""
+        """Handle a failed write: raise NoSpace if the disk is full, and DiskFailure otherwise."""
         if not is_full(error):
             self._fail(error)
         self._refused = True
