@@ -1,7 +1,7 @@
 """How many requests may be in progress on a member, and how far writes that end work may exceed the quota.
 
-What has just arrived is counted, so a limit is never exceeded. A group is refused whole. A client that sends more at
-once than the limit still gets its requests through, because it repeats each of them after a time of its own.
+The counts include the requests that have just arrived, so a limit is never exceeded. A group is refused as a whole. A
+client that sends more than the limit at once still succeeds, because it retries each request after its own delay.
 """
 
 from typing import Final
@@ -12,11 +12,11 @@ from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
-"""For RESERVED: on top of the quota of the store or of a role, and at the end of `leases_max`."""
+"""The reserve for RESERVED writes: this much above the quota of the store or a role, and this part of `leases_max`."""
 
 
 def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloaded | None:
-    """The error if `commands` writes of `size_bytes` must not be in progress at once."""
+    """The error if `commands` writes with a total of `size_bytes` would exceed the limits on pending writes."""
     if commands > limits.pending_writes_max:
         return _overloaded("pending_writes_max", limits.pending_writes_max)
     if size_bytes > limits.pending_writes_bytes_max:
@@ -25,7 +25,7 @@ def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloa
 
 
 def refusal_of_user(limits: Limits, queue: WriteQueue, user: str, commands: int, size_bytes: int) -> Overloaded | None:
-    """The error if the user has its share of the writes in progress, which would be `commands` of `size_bytes`."""
+    """The error if the user has used up its share of pending writes. `commands` and `size_bytes` total all users."""
     own, limit = queue.commands_by_user.of(user), limits.pending_writes_max
     what, name = "queued writes", "pending_writes_max"
     if not is_over_share(own, limit - commands):
@@ -38,13 +38,14 @@ def refusal_of_user(limits: Limits, queue: WriteQueue, user: str, commands: int,
 
 
 def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:
-    """The error if `commands` reads must not be in progress at once."""
+    """The error if `commands` reads would exceed the limit on pending reads."""
     return _overloaded("pending_reads_max", limits.pending_reads_max) if commands > limits.pending_reads_max else None
 
 
 def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
     """The error for RESERVED if a store of this size has used up the reserve above its quota."""
-    # Other writes exceed the quota, too: a store counts them only when it has committed them.
+    # Ordinary writes can exceed the quota too, by the size of the overlay, because the store counts only the writes
+    # that it has committed.
     bytes_max = limits.quota_bytes * (100 + RESERVE_PERCENT) // 100 + limits.overlay_bytes_max
     if used_bytes <= bytes_max:
         return None

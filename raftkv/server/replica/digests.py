@@ -1,12 +1,12 @@
-"""Detects members whose store has diverged, by comparing running digests of what apply did.
+"""Detects members whose store has diverged, by comparing running digests of the applied changes.
 
 Equal logs make equal stores (3.5), unless a bug or a bad disk changes one. Once two digests differ, they differ at
 every later index, so comparing one recent index is enough. Followers report an index and their digest there with
 heartbeat responses. The leader, whose own digest counts too, announces the newest index at which a quorum has the same
 digest. A member with another digest there, possibly the leader, has diverged and must stop.
 
-Members are never at the same index at the same time. So each reports, of the indexes since its last report, the one
-with the most trailing zero bits. Under load they meet at multiples of a power of two, and at rest at the last index.
+Members are rarely at the same index. So each reports, among the indexes since its last report, the one with the most
+trailing zero bits. Under load the reports meet at multiples of a power of two, and when idle at the last index.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,8 @@ from raftkv.server.raft.messages import Configuration
 from raftkv.server.raft.quorum import has_quorum
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
-REPORTS_KEPT_MAX: Final = 16  # per member: 1.5 seconds of heartbeats, for members that are behind
+# Per member. This covers 1.5 seconds of heartbeats, so that lagging members can be compared.
+REPORTS_KEPT_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,8 @@ class Digests:
         """Start with a store that has applied `index`."""
         self._kept_max = kept_max
         self._ring = [0] * kept_max  # digest by index modulo `kept_max`
-        self._claim: tuple[Index, int] | None = None  # a quorum's digest, to compare once it is applied here
+        # A digest agreed by a quorum. It is compared once its index is applied here.
+        self._claim: tuple[Index, int] | None = None
         self._leader_term: Term = 0
         self._announced: tuple[Index, int] | None = None
         self._reports: dict[NodeId, dict[Index, int]] = {}
@@ -88,7 +90,7 @@ class Digests:
         return self._ring[index % self._kept_max] if first_index <= index <= self._last_index else None
 
     def next_report(self) -> tuple[Index, int]:
-        """What to report to the leader next: see the module's text. At rest, the last applied index."""
+        """The next index and digest to report (see the module docstring). When idle, that is the last applied index."""
         last_index = self._last_index
         if last_index > self._reported_index:
             index = most_aligned_index(self._reported_index, last_index)
@@ -106,7 +108,7 @@ class Digests:
             self._set_claim(reported.index, reported.digest)
             return
         reports = self._reports.setdefault(reported.source, {})
-        reports.pop(reported.index, None)  # the newest is last
+        reports.pop(reported.index, None)  # Reinserting keeps the newest report last.
         reports[reported.index] = reported.digest
         if len(reports) > REPORTS_KEPT_MAX:
             del reports[next(iter(reports))]
@@ -136,7 +138,7 @@ class Digests:
         return self._announced
 
     def start_term(self, term: Term) -> None:
-        """On the leader of `term`, before its first report: forget those of earlier terms."""
+        """On the leader of `term`: forget the reports of earlier terms. Call this before adding a report."""
         if term == self._leader_term:
             return
         self._leader_term = term
@@ -181,7 +183,7 @@ class Digests:
         self._claim = None
         own = self.at(index)
         if own is None:
-            return  # the index is not kept any more; a newer claim will follow
+            return  # The digest at this index is no longer kept. A newer claim will follow.
         if own != agreed_digest:
             raise Diverged(
                 f"the store of this member has diverged: its digest at index {index} is {own:08x}, that of a quorum is"

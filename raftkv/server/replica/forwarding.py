@@ -50,7 +50,7 @@ class Forwarding:
         self._forwarder = forwarder
         self._next_id = first_id
         self._waiting: dict[int, _Sent] = {}
-        # By request id: until when an answer of the previous leader is awaited.
+        # Maps request ids to the time until which an answer from the previous leader is awaited.
         self._old_leader_until_ms: dict[int, Milliseconds] = {}
         self._limits = limits
         self.pending_bytes = 0
@@ -61,7 +61,7 @@ class Forwarding:
 
     @property
     def has_requests(self) -> bool:
-        """Whether a group waits that is not a question of this member to another one."""
+        """Whether a forwarded request is pending. This member's own REPORT queries do not count."""
         return any(sent.group.commands[0][0] != REPORT for sent in self._waiting.values())
 
     def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
@@ -172,7 +172,7 @@ class _ForwardingSink:
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         first = answers[0]
-        # A refusal of the whole group is sent once: older members know by it that they may ask again.
+        # A refusal of the whole group is sent as one error. Older members recognize by this form that they may retry.
         is_refused = first[0] == FAILED and all(answer is first for answer in answers)
         payload = [FAILED, first] if is_refused else [OK, list(answers)]
         self._forwarder.answer(self._request_id, self._source, msgpack.packb(payload))

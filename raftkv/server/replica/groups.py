@@ -13,8 +13,9 @@ from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, fa
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import KEEP_ALIVE
 
-BATCH_COMMANDS_MAX: Final = 2048  # the commands of an entry are applied in one step: about 10 ms of the event loop
-LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # the requests about leases; they are not written to the log
+# An entry is applied in one step. This many commands block the event loop for about 10 ms.
+BATCH_COMMANDS_MAX: Final = 2048
+LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. They are not written to the log.
 NEVER_MS: Final = 1 << 62  # the deadline of a group without one
 
 
@@ -26,9 +27,9 @@ class ResponseSink(Protocol):
 
     @property
     def takes_answers(self) -> bool | None:
-        """False while the client does not read its answers: its reads wait.
+        """False while the client does not read its answers. Its reads then wait.
 
-        None once it is gone: they are not carried out.
+        None once the client has disconnected. Its reads are then not executed.
         """
         ...
 
@@ -47,15 +48,16 @@ class _Nobody:
 
 
 NOBODY: Final = _Nobody()
-"""The sink of a group that has ended, or that is still gathered: a connection that refers to itself would stay in
-memory.
+"""The sink of a group that has ended or is still being filled.
+
+With the connection as its sink, the group would form a reference cycle that keeps the connection in memory.
 """
 
 
 class Group:
     """Requests of one connection that arrived together.
 
-    `request_ids` are those of the sink, aligned with `commands`.
+    `request_ids` has the sink's id for each of the `commands`.
     """
 
     __slots__ = (
@@ -89,13 +91,13 @@ class Group:
         self.request_ids: list[int] = [] if request_ids is None else request_ids
         self.commands: list[Command] = [] if commands is None else commands
         self.deadline_ms = deadline_ms
-        self.timeout_ms: Milliseconds = 0  # the longest of its requests, while a handler gathers them
-        self.size_bytes = size_bytes  # of writes
+        self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests that a handler has added.
+        self.size_bytes = size_bytes  # Only groups of writes have a size.
         self.caller = caller
         self.session = session
         self.register = register
         self.ack_below = ack_below
-        self.since_ms: Milliseconds = 0  # when it entered the leader's queue
+        self.since_ms: Milliseconds = 0  # The time at which the group entered the leader's queue.
 
     def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
         """Append a request."""
@@ -105,7 +107,7 @@ class Group:
             self.timeout_ms = timeout_ms
 
     def add_all(self, request_ids: Sequence[int], commands: Sequence[Command], timeout_ms: Milliseconds) -> None:
-        """As `add` for each of them."""
+        """Append several requests."""
         self.request_ids += request_ids
         self.commands += commands
         if timeout_ms > self.timeout_ms:

@@ -28,7 +28,7 @@ def growth_bytes(use: QuotaUse, role: str, command: Command) -> int:
 
 
 def _of_branch(use: QuotaUse, role: str, branch: Sequence[Command]) -> int:
-    """Deletes of single keys are subtracted. Deletes of ranges are not, because they would have to be read."""
+    """The growth of one transaction branch. Only single-key deletes are subtracted; ranges would have to be read."""
     deleted = {operation[2] for operation in branch if operation[0] == DELETE_RANGE and not operation[3]}
     freed_bytes = sum(size_of(use.record_of(key)) for key in deleted if use.covers(role, key))
     return sum(growth_bytes(use, role, operation) for operation in branch) - freed_bytes

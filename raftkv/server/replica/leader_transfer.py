@@ -1,5 +1,4 @@
-"""When a leader transfers leadership by itself: for lack of a good disk or of memory, or to a voter with a higher
-priority.
+"""Policies for automatic leadership transfer: away from an unhealthy member, or to a voter with a higher priority.
 
 Time and the state of the disk are arguments, so that the simulator runs the same code as the daemon.
 """
@@ -11,20 +10,22 @@ from raftkv.errors import TransferRefused
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
 
-RETRY_MS: Final = 5_000  # after a transfer that failed
-SNAPSHOT_FAILURE_MS: Final = 10_000  # how long it counts; if the snapshot is still needed, the next one comes sooner
-ALL_TRIED_PAUSE_MS: Final = 30_000  # after all voters were tried: one may have recovered by then
+RETRY_MS: Final = 5_000  # The pause after a failed transfer.
+# A failed snapshot makes the member unhealthy for this long. If one is still needed, the next attempt comes sooner.
+SNAPSHOT_FAILURE_MS: Final = 10_000
+ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after all voters were tried. One may have recovered by then.
 
 
 class UnhealthyLeaderPolicy:
-    """Transfers leadership away from a member that lacks disk space or memory, has a stalled disk, or can make no
-    snapshot.
+    """Transfers leadership away from an unhealthy member.
 
-    Without a snapshot no write is refused, but the followers that need it may be missing from the majority, so that
-    nothing is committed. One attempt is not enough: the target may have the same problem and transfer back, the
-    transfer may fail, and a member with a bad disk may be elected. So the leader retries while the problem lasts, with
-    a voter that it has not tried yet, until it has tried all of them. A voter that reports a problem itself is never
-    the target: if all disks are full, the leader stays, because each election uses up room in the logs.
+    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. A failed
+    snapshot refuses no write, but commits stop if the majority depends on the followers that need it.
+
+    One attempt is not enough: the target may have the same problem and transfer back, the transfer may fail, and a
+    member with a bad disk may be elected. So while the problem lasts, the leader tries each voter in turn. A voter that
+    reports a problem itself is never the target. If all disks are full, the leader stays, because each election uses up
+    room in the logs.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -52,9 +53,9 @@ class UnhealthyLeaderPolicy:
         return "it cannot make the snapshot that a follower needs" if now_ms < self._no_snapshots_until_ms else ""
 
     def transfer_if_unhealthy(self, now_ms: Milliseconds, reason: str) -> bool:
-        """Start a transfer if this member leads and there is a `reason` against it. True: a transfer has started.
+        """Start a transfer if this member leads and `reason` is not empty. Returns True if a transfer has started.
 
-        Raises TransferRefused if no other voter can take over. Whether a transfer succeeded shows at a later call.
+        Raises TransferRefused if no other voter can take over. Only a later call shows whether the transfer succeeded.
         """
         raft = self._raft
         raft.report_unhealthy(bool(reason))
@@ -86,7 +87,7 @@ class UnhealthyLeaderPolicy:
         return True
 
 
-LED_MS_MIN: Final = 5_000  # no transfer sooner after an election
+LED_MS_MIN: Final = 5_000  # A new leader starts no transfer for this long.
 CAUGHT_UP_MS_MIN: Final = 2_000
 TRANSFER_HELD_MS_MIN: Final = 60_000  # if leadership returns sooner, the transfer counts as failed
 PAUSE_MS_MIN: Final = 10_000
@@ -100,14 +101,14 @@ class LeaderPriorityPolicy:
     slow or partitioned costs nothing. Members publish their priorities through the log, so all of them compare the same
     numbers.
 
-    A voter is able to lead if it answers and reports no problem, and if at every check for a while it had on its disk
-    all that the leader's log held at the check before. After a failed transfer the leader pauses,
-    twice as long each time. A transfer also counts as failed if leadership returns within a minute.
+    A voter is able to lead if it answers, reports no problem, and has kept up for a while. Keeping up means that at
+    each check it has saved all entries that the leader had at the previous check. After a failed transfer the leader
+    pauses, twice as long each time. A transfer also counts as failed if leadership returns within a minute.
     """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._term: Term = 0  # in which this member leads; 0: it does not lead
+        self._term: Term = 0  # The term in which this member leads, or 0 if it does not lead.
         self._led_since_ms: Milliseconds = 0
         self._index_before: Index = 0  # last index of the log at the previous check
         self._caught_up_since_ms: dict[NodeId, Milliseconds] = {}
@@ -178,9 +179,7 @@ class LeaderPriorityPolicy:
         self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
 
     def _best_target(self, now_ms: Milliseconds, priorities: Mapping[NodeId, int]) -> NodeId | None:
-        """The voter with the highest priority above this member's that is able to lead; the smaller id if there are
-        several.
-        """
+        """The able voter with the highest priority above this member's. On a tie, the smaller id wins."""
         raft = self._raft
         own = priorities.get(raft.node_id, 0)
         able = [

@@ -16,11 +16,11 @@ from raftkv.wire.commands import FAILED, READS, Answer, error_of
 
 GROUPS_PER_STEP: Final = 1_024
 _NOT_DONE: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shutting_down"})
-"""A leader that shuts down refuses what is forwarded to it, and the next one accepts it."""
+"""The errors of requests that had no effect. After `shutting_down`, the next leader accepts the request."""
 _MAYBE_DONE: Final = frozenset({"outcome_unknown", "leadership_lost", "no_quorum"})
 
 Prepare: TypeAlias = Callable[[Group], Group | None]
-"""Called before a group is submitted again. Returns what the client still wants of it."""
+"""Called before a group is submitted again. Returns the part that the client still wants, or None."""
 
 
 def is_retriable(error: RaftKVError, *, is_idempotent: bool = False) -> bool:
@@ -47,7 +47,10 @@ class LeaderWait:
         return len(self._waiting)
 
     def keeps(self, group: Group, answer: Answer, prepare: Prepare = lambda group: group) -> bool:
-        """For the sink of a group that got this answer. True: the group waits, and gets another answer later."""
+        """Let the group wait if `answer` is a retriable error. The group's sink calls this.
+
+        Returns True if the group waits. It then gets another answer later.
+        """
         if answer[0] != FAILED or self.is_closed:
             return False
         operation = group.commands[0][0]
@@ -61,7 +64,10 @@ class LeaderWait:
         return True
 
     def submit_again(self, now_ms: Milliseconds) -> None:
-        """A leader is known. What fails again, as there is no connection to it yet, waits for the next call."""
+        """Resubmit groups now that a leader is known.
+
+        Those that fail for lack of a connection wait for the next call.
+        """
         self.expire(now_ms)
         for _ in range(min(len(self._waiting), GROUPS_PER_STEP)):
             group, prepare = self._waiting.popleft()
@@ -78,7 +84,7 @@ class LeaderWait:
             self._refuse(late, DeadlineExceeded("no leader was found in time", may_have_happened=False))
 
     def close(self, error: RaftKVError) -> None:
-        """This member shuts down: refuse all groups, and keep no others."""
+        """Refuse all waiting groups and accept no new ones, because this member is shutting down."""
         self.is_closed = True
         waiting, self._waiting = self._waiting, deque()
         self._refuse([group for group, _ in waiting], error)

@@ -1,17 +1,15 @@
-"""Leases on the leader: their deadlines, their end, and the answers to KEEP_ALIVE and LEASE_TTL.
+"""Leases on the leader: their deadlines, their expiry, and the answers to KEEP_ALIVE and LEASE_TTL.
 
 The store (store/leases/leases.py) replicates for each lease its TTL and the time that a new leader has to give it. The
 deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and no
 lease expires without a leader. Two rules keep leases correct when the leader changes:
 
-- A lease that was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS, is checkpointed: the log
-  then says how much is left. So a lease that is not renewed ends even if leaders change often, and one that measures
-  hours is late by minutes. Clients renew at a third of the TTL, which causes no checkpoint of the usual short leases.
-- A keep-alive of a lease that has a checkpoint, or for which one is proposed, is answered only after the log gives it
-  the full TTL again.
+- A lease is checkpointed if it was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS. The log
+  then records the time left. So an unrenewed lease expires even if leaders change often, and a lease of hours is late
+  only by minutes. Clients renew at a third of the TTL, so the usual short leases cause no checkpoints.
+- If a lease has a checkpoint, or one is proposed, a keep-alive is answered only after the log restores the full TTL.
 
-Requests are answered, and leases end, only after a ReadIndex round (reads.py), so a deposed leader does neither
-(etcd#15247).
+Answers and expiries wait for a ReadIndex round (reads.py), so a deposed leader causes neither (etcd#15247).
 """
 
 from itertools import islice
@@ -39,8 +37,8 @@ from raftkv.wire.protocol import KEEP_ALIVE
 SLOT_MS: Final = 100
 CHECKPOINT_REMAINING_MS_MIN: Final = 1_000  # shorter remaining times are not checkpointed
 CHECKPOINT_INTERVAL_MS = 300_000  # as in etcd
-LEASES_PER_STEP_MAX = 2_000  # in one log entry, and checked in one tick
-RETRY_MS: Final = 200  # after a refused proposal, as when the disk is full
+LEASES_PER_STEP_MAX = 2_000  # The most leases in one log entry, and the most that one tick checks.
+RETRY_MS: Final = 200  # The pause after a refused proposal, for example on a full disk.
 ROW_BYTES: Final = 24
 
 EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
@@ -49,8 +47,8 @@ EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
 class Lessor:
     """The deadlines of all leases during one term as leader.
 
-    It proposes one command at a time, and is the sink of the answer. Leases are in a wheel of time slots, each in the
-    slot in which it has to be checked next. A keep-alive does not move its lease: the check finds the later deadline.
+    The lessor proposes one command at a time and is the sink for its answer. Leases are kept in a timing wheel, each in
+    the slot of its next check. A keep-alive does not move its lease; the check finds the later deadline.
     """
 
     def __init__(
@@ -62,17 +60,18 @@ class Lessor:
         self._run_queue = run_queue
         self.takes_answers = True
         self.is_leading = False
-        self._awaits_round = False  # its own keep-alive is in `rounds`
+        self._awaits_round = False  # True while the lessor's own empty keep-alive waits in `rounds`.
         self._waiting: list[Group] = []  # confirmed requests that cannot be answered yet
-        self.pending_commands = 0  # of those
-        self.renewed = 0  # leases, since the start
+        self.pending_commands = 0  # The number of commands in `_waiting`.
+        self.renewed = 0  # The number of lease renewals since the process started.
         self._reset_state(0, 0)
 
     def _reset_state(self, term: Term, now_ms: Milliseconds) -> None:
         self._term = term
         self._leader_since_ms = now_ms
-        self._deadlines: dict[int, Milliseconds] = {}  # of leases granted, renewed or checkpointed in this term
-        self._prolonged: set[int] = set()  # leases that got more time by a pause, and were not renewed since
+        # The deadlines of the leases that were granted, renewed or checkpointed in this term.
+        self._deadlines: dict[int, Milliseconds] = {}
+        self._prolonged: set[int] = set()  # Leases that were extended after a pause and not renewed since.
         self._slots: dict[int, dict[int, None]] = {}
         self._slot_of: dict[int, int] = {}
         self._last_slot_done = now_ms // SLOT_MS
@@ -121,10 +120,10 @@ class Lessor:
     def on_pause(self, pause_ms: Milliseconds, now_ms: Milliseconds) -> None:
         """This member did not run for the last `pause_ms`, so it could not renew any lease.
 
-        Clients may need a while to reach it again. So a lease starts again with the remaining time in the log, which is
-        the whole TTL if it is renewed regularly, as after an election. But it gets this only once until it is renewed.
-        In a further pause its time just stands still. Otherwise no lease would ever end on a machine that stalls again
-        and again.
+        Clients may need a while to reconnect. So, as after an election, each lease restarts with the remaining time in
+        the log, which is the full TTL if it is renewed regularly. A lease gets this extension only once between
+        renewals. A further pause only moves its deadline by `pause_ms`. Otherwise no lease would ever expire on a
+        machine that stalls repeatedly.
         """
         self._now_ms = now_ms
         if not self.is_leading:
@@ -132,7 +131,7 @@ class Lessor:
         leases = self._state_machine.store.leases
         for lease_id in leases:
             if lease_id in self._expired:
-                continue  # its time was over before
+                continue  # The lease had expired before the pause.
             if lease_id in self._prolonged:
                 self._deadlines[lease_id] = self._deadline_ms(lease_id) + pause_ms
             else:
@@ -144,7 +143,7 @@ class Lessor:
     # Requests.
 
     def serve(self, groups: Sequence[Group], now_ms: Milliseconds) -> None:
-        """A round has shown that this member led after these requests arrived. So leases may end, too."""
+        """Answer requests for which a ReadIndex round has confirmed leadership. The round also allows expiries."""
         self._now_ms = now_ms
         for group in groups:
             self._answer(group)
@@ -219,8 +218,8 @@ class Lessor:
     def renew(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds | None:
         """Renew a lease for its full TTL and return the TTL, or 0 if the lease does not exist.
 
-        Call it only after leadership was confirmed. None: a proposal about this lease has to end first, because the log
-        must give it the full TTL again, or is about to end it. Call again then.
+        Call this only after leadership was confirmed. Returns None if a proposal about this lease has to finish first,
+        either to restore the full TTL in the log or to expire the lease. Call again after that proposal.
         """
         assert self.is_leading, "only a leader renews"
         lease = self._state_machine.store.leases.get(lease_id)
@@ -244,7 +243,7 @@ class Lessor:
 
     @property
     def can_propose(self) -> bool:
-        """No proposal is pending, and none was refused just now, as when the disk is full."""
+        """Whether a proposal may be made: none is pending, and none was just refused, for example on a full disk."""
         return self.is_leading and not self._proposal_kind and self._now_ms >= self._retry_at_ms
 
     @property
@@ -253,8 +252,9 @@ class Lessor:
         if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
             return ""
         if self._to_reset:
-            return RESET  # clients wait for it
-        # A checkpoint is less urgent than the end of a lease. But while leases end all the time, they take turns.
+            return RESET  # Clients are waiting for the reset.
+        # A checkpoint is less urgent than an expiry. But the two alternate, so that constant expiries cannot starve
+        # checkpoints.
         if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
             return EXPIRE
         return CHECKPOINT if self._to_checkpoint else ""
@@ -294,8 +294,8 @@ class Lessor:
     def step(self, now_ms: Milliseconds) -> None:
         """Answer the requests that have waited, and propose what is due."""
         self._now_ms = now_ms
-        # Not only when a proposal has ended: a lease may have been revoked meanwhile, and then none follows. But while
-        # one is pending, its leases would only wait again.
+        # Waiting requests are retried here as well as in `on_answers`, because their lease may have been revoked, and
+        # then no proposal follows. While a proposal is pending, they would only have to wait again.
         if self._waiting and self.can_propose:
             for group in self._take_waiting():
                 self._answer(group)
@@ -311,13 +311,14 @@ class Lessor:
                 self._deadlines[lease_id] = now_ms + remaining_ms
             self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == EXPIRE and not self._awaits_round:
-            # Leases end in `serve`. A keep-alive without leases gets it a round, also if no client asks for one.
+            # `serve` proposes the expiry after a ReadIndex round. An empty keep-alive triggers that round even if no
+            # client needs one.
             self._awaits_round = True
             self._rounds.add(Group(self, [0], [builders.keep_alive([])], deadline_ms=NEVER_MS))
             self._run_queue.schedule(READ_ROUNDS)
 
     def _propose_expiry(self) -> None:
-        """A lease is spared if a keep-alive for it has arrived, however late."""
+        """Propose to delete expired leases. A lease is spared if a keep-alive for it has arrived, however late."""
         spared: set[int] = set()
         for group in (*self._rounds.lease_requests(), *self._waiting):
             for command in group.commands:
@@ -348,14 +349,15 @@ class Lessor:
         if error is not None:
             self._retry_at_ms = self._now_ms + RETRY_MS
         if not self._proposal_kind or group.request_ids[0] != self._term:
-            return  # of an earlier term
+            return  # The answer belongs to a proposal of an earlier term.
         kind, lease_ids = self._proposal_kind, self._proposed_ids
         self._proposal_kind, self._proposed_ids = "", frozenset()
         if kind == CHECKPOINT:
             for lease_id in sorted(lease_ids):
                 if lease_id in self._state_machine.store.leases and lease_id not in self._expired:
                     self._schedule_check(lease_id)
-        # Now, not in `step`: the next proposal might be about the same leases, and the requests would wait again.
+        # The waiting requests are answered now. By the next `step`, another proposal about the same leases could make
+        # them wait again.
         for waiting in self._take_waiting():
             if error is None:
                 self._answer(waiting)
@@ -374,7 +376,7 @@ class Lessor:
         return self._leader_since_ms + lease.remaining_ms
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
-        """When half of the replicated remaining time has passed, or CHECKPOINT_INTERVAL_MS of it."""
+        """The time of the next checkpoint: after half of the replicated remaining time, or CHECKPOINT_INTERVAL_MS."""
         lease = self._state_machine.store.leases.get(lease_id)
         assert lease is not None, "the lease exists"
         left_ms = max(lease.remaining_ms // 2, lease.remaining_ms - CHECKPOINT_INTERVAL_MS)
@@ -397,7 +399,8 @@ class Lessor:
         if lease_id in self._slot_of or lease_id not in self._state_machine.store.leases:
             return
         check_at_ms = self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id))
-        number = max(-(-check_at_ms // SLOT_MS), self._last_slot_done + 2)  # not into the slot that is being emptied
+        # The lease must not go into the slot that is being emptied.
+        number = max(-(-check_at_ms // SLOT_MS), self._last_slot_done + 2)
         self._slots.setdefault(number, {})[lease_id] = None
         self._slot_of[lease_id] = number
 

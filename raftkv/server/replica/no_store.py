@@ -4,9 +4,8 @@ Such a store is empty, or holds an early state of the log. It lacks keys, member
 from it, and no permission may be checked against it. A member can only start in this state: once it has left it, it
 never returns.
 
-Service.refusal_without_store gives the error. Each protocol asks for it before it dispatches a request, and lists the
-few requests that need no store: server/protocols/native/connection.py, server/protocols/etcd/server.py and
-server/protocols/http/server.py.
+Service.refusal_without_store returns the error. Each protocol calls it before dispatching, except for the few requests
+that need no store: see native/connection.py, etcd/server.py and http/server.py in server/protocols/.
 """
 
 from enum import Enum
@@ -31,8 +30,9 @@ class StoreCheck:
         self._raft = raft
         self._state_machine = state_machine
         self._was_empty = not state_machine.store.cluster_id
-        # Clients may have seen the state at this index before the start. The saved commit index is only a hint, so a
-        # store that was lost may have been further: it may have had the users of the very last entry.
+        # The store is usable at this index, because clients may have seen that state before the restart. The saved
+        # commit index is only a hint. A lost store may have applied more, and even the last entry may have changed the
+        # users.
         self._wanted_index = raft.log.last_index if self._was_empty else raft.commit_index
         self._had_data = raft.commit_index > 0
         self._is_founder = raft.is_voter(raft.node_id)
@@ -44,10 +44,11 @@ class StoreCheck:
             return NoStore.LOST
         # A new leader may have replaced the end of the log by fewer entries.
         is_behind = store.applied_index < min(self._wanted_index, raft.log.last_index)
-        # If the log was damaged as well, its end does not say how far the store had come.
+        # If the log was damaged too, its last index does not show how much the lost store had applied.
         if self._had_data and (is_behind or (self._was_empty and raft.lacks_before)):
             return NoStore.REPLAYING
-        # A store that does not know this member is older than the member. The test holds across a restart, too.
+        # A store that does not list this member has not reached the entry that added it. This check also works after a
+        # restart.
         if is_behind or not (raft.node_id in store.cluster.members or store.is_removed(raft.node_id)):
             return NoStore.FOUNDING if self._is_founder and not self._had_data else NoStore.JOINING
         return None

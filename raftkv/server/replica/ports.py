@@ -44,16 +44,14 @@ class SnapshotReader(Protocol):
     meta: SnapshotMeta
 
     def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
-        """Read up to `size_max` bytes and call `deliver` with them, at once or in a later turn of the
-        loop, in order.
-        """
+        """Read up to `size_max` bytes and pass them to `deliver`, now or in a later turn of the loop, in call order."""
         ...
 
     def close(self) -> None: ...
 
 
 class StateMachine(Protocol):
-    """The store, and what its owner does beside apply and reads: commits, snapshots, and its replacement."""
+    """The store, and its owner's operations besides apply and reads: commits, snapshots and replacing the store."""
 
     store: Store
     """Do not keep a reference: a snapshot replaces the store."""
@@ -63,18 +61,16 @@ class StateMachine(Protocol):
 
     @property
     def durable_applied_index(self) -> Index:
-        """The log is never compacted beyond it."""
+        """The last applied index that is durable in the store. The log is never compacted beyond it."""
         ...
 
     watches: WatchHub
-    """They remain when a snapshot replaces the store."""
+    """The watches, which remain when a snapshot replaces the store."""
 
     # Snapshots. Every call returns at once; the result is reported through Replica.
 
     def begin_snapshot(self, configuration: Configuration) -> None:
-        """Make a snapshot of the durable state; reported by `Replica.on_snapshot_made(reader)`,
-        with None if it failed.
-        """
+        """Make a snapshot of the durable state. `Replica.on_snapshot_made` then gets a reader, or None on failure."""
         ...
 
     def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
@@ -85,7 +81,5 @@ class StateMachine(Protocol):
         ...
 
     def begin_install(self, meta: SnapshotMeta) -> None:
-        """All chunks are stored: verify the snapshot and replace the store; see
-        `Replica.on_snapshot_installed(meta, ok)`.
-        """
+        """Verify the fully received snapshot and replace the store. `Replica.on_snapshot_installed` gets the result."""
         ...

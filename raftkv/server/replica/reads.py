@@ -1,5 +1,6 @@
-"""Linearizable reads: `PendingReads` has them confirmed by ReadIndex (dissertation 6.4), `ReadExecutor` answers them
-from the store. Requests about leases wait in the same queue, and lessor.py answers them.
+"""Linearizable reads. `PendingReads` confirms them by ReadIndex (dissertation 6.4), and `ReadExecutor` answers them.
+
+Lease requests wait in the same queue, and lessor.py answers them.
 
 Requests that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight,
 and its cost is shared by all that waited for it.
@@ -23,7 +24,8 @@ from raftkv.wire.protocol import KEEP_ALIVE
 class PendingReads:
     """Groups by stage: new, in the current ReadIndex round, confirmed and waiting for apply.
 
-    `pending_commands` counts all of them, `lease_commands` those about leases: reads must not crowd out keep-alives.
+    `pending_commands` counts all commands, and `lease_commands` only the lease requests. They are counted separately so
+    that reads cannot crowd out keep-alives.
     """
 
     __slots__ = (
@@ -49,7 +51,7 @@ class PendingReads:
         self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, order and groups
         self._order = 0
         self.round_since_ms: Milliseconds = 0  # start of the last round
-        self.rounds_slow = 0  # repeated because no answer came in time
+        self.rounds_slow = 0  # The number of rounds that were repeated because no answer came in time.
         self.rounds_failed = 0
         self.pending_commands = self.lease_commands = 0
 
@@ -81,8 +83,9 @@ class PendingReads:
         self._order += 1
         groups, self._in_round = self._in_round, []
         if self.lease_commands:
-            # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up.
-            # LEASE_TTL lists the keys of the lease, which another member may have shown already.
+            # Keep-alives depend only on entries of earlier terms and must get through while apply is blocked, so they
+            # do not wait for `index`. LEASE_TTL does wait: it lists the lease's keys, which another member may have
+            # shown already.
             keep_alives = _take(groups, _only_renews)
             heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
         heapq.heappush(self._confirmed, (index, self._order, groups))
@@ -106,9 +109,7 @@ class PendingReads:
         self._refuse(groups, error)
 
     def retry_round(self, now_ms: Milliseconds, after_ms: Milliseconds) -> None:
-        """After `after_ms` without an answer, a message was lost: move the reads to the next round,
-        with a new context.
-        """
+        """Assume that a message was lost after `after_ms` without an answer, and move the reads to a new round."""
         if self._context and now_ms - self.round_since_ms >= after_ms:
             self._context = 0
             self.rounds_slow += 1
@@ -129,15 +130,15 @@ class PendingReads:
         return ready, about_leases
 
     def lease_requests(self) -> list[Group]:
-        """Those in all stages."""
+        """The groups of lease requests in all stages."""
         return [group for stage in self._stages() for group in stage if _is_about_leases(group)]
 
     def refuse_lease_requests(self, error: RaftKVError) -> None:
-        """The term as leader in which they arrived is over. Reads go on: a follower answers them, too."""
+        """Refuse all lease requests, because this member's leadership has ended. Reads also work on a follower."""
         self._refuse([group for stage in self._stages() for group in _take(stage, _is_about_leases)], error)
 
     def refuse_reads(self, error: RaftKVError) -> None:
-        """This member cannot catch up. Requests about leases go on: a leader renews them without applying."""
+        """Refuse all reads, because this member cannot catch up. Lease requests stay, as renewing needs no apply."""
         reads = [group for stage in self._stages() for group in _take(stage, lambda one: not _is_about_leases(one))]
         self._refuse(reads, error)
 
@@ -175,21 +176,23 @@ def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group
     return taken
 
 
-PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most
+PORTION_STEPS_MAX = 2  # The most cursor steps of a range in one portion. A step takes a few milliseconds at most.
 PORTION_READS_MAX = 1024
-TURN_KEYS_MAX = 2048  # after ranges have gone through so many keys, further ones wait for the next turns of the loop
-TXN_KEYS = 64  # a READ_TXN counts as so many keys more
+# Once ranges have scanned this many keys in one turn of the loop, further ranges wait for later turns.
+TURN_KEYS_MAX = 2048
+TXN_KEYS = 64  # A READ_TXN counts as this many additional keys.
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 _RANGES = (RANGE, READ_TXN)
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
-CURSORS_MAX = 8  # ranges that are read in part; each holds up to 10 MiB
+CURSORS_MAX = 8  # The most ranges that may be partly read at a time. Each holds up to 10 MiB.
 
 
 class _Unfinished:
-    """The unanswered rest of a group. `cursor`: its first command is a range that has been read in part.
+    """The unanswered rest of a group.
 
-    `is_held_back`: a single command that starts again when there is room for its large answer.
+    `cursor` is set if the first command is a partly read range. `is_held_back` marks a single command that is executed
+    again once there is room for its large answer.
     """
 
     __slots__ = ("cursor", "group", "is_held_back")
@@ -208,8 +211,8 @@ class ReadExecutor:
     not read its answers gets no further ones. A range is answered as of the revision at which it started, however many
     portions it takes. While a large entry is applied, all groups wait.
 
-    While `has_room` returns False, reads with large answers are held back. How large an answer is shows only when it
-    has been read, so it is dropped and read again later.
+    While `has_room` returns False, reads with large answers are held back. The size of an answer is known only after
+    reading it, so a large answer is dropped and read again later.
     """
 
     __slots__ = (
@@ -225,16 +228,18 @@ class ReadExecutor:
     def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
         self._clock_ms = clock_ms  # replicated time
         self._state_machine = state_machine
-        # By client, so that thousands of reads of one that does not read its answers are skipped at once. What is held
-        # back has a place of its own, because small reads of all clients of a protocol can have the same sink.
+        # The queues are per client, so that thousands of reads of a client that does not read its answers are skipped
+        # at once. Each held-back read has its own queue. It would otherwise block small reads, because all clients of a
+        # protocol can share one sink.
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
-        self._read_in_part: list[_Unfinished] = []  # those in `_waiting` with a cursor, at most CURSORS_MAX
+        self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
         self.pending_commands = 0
-        self.has_room: Callable[[], bool] = lambda: True  # for another large answer, until clients have read some
+        # Whether there is room for another large answer. Room is freed as clients read their answers.
+        self.has_room: Callable[[], bool] = lambda: True
 
     def _next_place(self) -> "ResponseSink | _Unfinished | None":
-        """The first place in `_waiting` whose client reads its answers, and whose answer has room."""
+        """The key of the first queue in `_waiting` whose client reads its answers and whose next answer has room."""
         has_room: bool | None = None
         for place, queue in self._waiting.items():
             first = queue[0]
@@ -250,7 +255,7 @@ class ReadExecutor:
         return None
 
     def _may_keep_cursor(self) -> bool:
-        """Whether another range may stay read in part. Those whose clients do not read start again later."""
+        """Whether another range may keep its cursor. At the limit, ranges of clients that do not read lose theirs."""
         if len(self._read_in_part) >= CURSORS_MAX:
             for unfinished in self._read_in_part:
                 if unfinished.group.sink.takes_answers is False:
@@ -259,7 +264,7 @@ class ReadExecutor:
         return len(self._read_in_part) < CURSORS_MAX
 
     def begin_turn(self) -> None:
-        """Ranges may go through TURN_KEYS_MAX keys again, however often `serve` is called for them."""
+        """Reset the budget of TURN_KEYS_MAX keys, which all calls of `serve` in one turn share."""
         self._keys_left = TURN_KEYS_MAX
 
     def serve(self, groups: Sequence[Group]) -> None:
@@ -268,27 +273,28 @@ class ReadExecutor:
         store.keyspace.may_be_changed = True
         for group in groups:
             kind = group.commands[0][0]
-            # A listing of a pool can be long, so many of them must not be answered in one turn of the loop. Nor must
-            # the ranges of hundreds of workers, which pile up behind a long entry.
+            # Pool listings can be long, so they are queued instead of all being answered in one turn of the loop.
+            # Ranges are queued once the key budget is used up, because hundreds of workers' ranges can pile up behind a
+            # long entry.
             if store.is_applying or kind in _LISTINGS or (self._keys_left <= 0 and kind in _RANGES):
                 self._wait(_Unfinished(group))
             else:
                 self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
 
     def step(self) -> bool:
-        """Answer one portion for the client whose turn it is. False: none can go on, as no client reads its answers."""
+        """Answer one portion for the next client in turn. Returns False if no waiting read can proceed."""
         place = None if self._state_machine.store.is_applying else self._next_place()
         if place is None:
             return False
         self._state_machine.store.keyspace.may_be_changed = True
-        self.begin_turn()  # those who wait are not starved by new reads
+        self.begin_turn()  # Waiting reads get a fresh budget, so that new reads cannot starve them.
         groups = self._waiting.pop(place)
         unfinished = groups.popleft()
         if unfinished.cursor is not None:
             self._read_in_part.remove(unfinished)
         self.pending_commands -= len(unfinished.group.commands)
         if groups:
-            self._waiting[place] = groups  # at the end: the others are next
+            self._waiting[place] = groups  # The client moves to the end of the round-robin order.
         self._serve_portion(unfinished, 1)
         return True
 
@@ -330,7 +336,9 @@ class ReadExecutor:
             return
         refusal = self._state_machine.refusal
         if isinstance(refusal, Corruption):
-            raise refusal.with_traceback(None)  # no answer, as below; and many raises must not accumulate tracebacks
+            # The client gets no answer, as for Corruption below. The traceback is cleared so that repeated raises do
+            # not accumulate frames.
+            raise refusal.with_traceback(None)
         if refusal is not None:
             group.refuse(refusal)
             return
@@ -343,7 +351,8 @@ class ReadExecutor:
                 if size_bytes >= PORTION_BYTES:
                     break
                 try:
-                    if is_guarded:  # for each portion of a range: it ends if the permission is revoked
+                    # Each portion of a range is checked, so the range ends if the permission is revoked.
+                    if is_guarded:
                         store.access.check(command, *group.caller)
                     if command[0] in _RANGES:
                         if self._keys_left <= 0:
@@ -358,7 +367,7 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     elif command[0] in POOL_READS:
                         if answers:
-                            break  # each takes as long as a whole portion
+                            break  # A pool read takes as long as a whole portion.
                         if command[0] in _LISTINGS:
                             listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
                                 command, self._clock_ms()
@@ -373,7 +382,7 @@ class ReadExecutor:
                     else:
                         answer = store.read(command)
                 except Corruption:
-                    raise  # no answer: it stops this member, and the client asks another one
+                    raise  # The client gets no answer. The error stops this member, and the client asks another one.
                 except RaftKVError as error:
                     answer, unfinished.cursor = failure(error), None
                 size_bytes += _size_of(command, answer)

@@ -38,7 +38,7 @@ NAME_BYTES_MAX: Final = 256
 _ADDRESS: Final = re.compile(r"[^\s/@]+:\d{1,5}\Z")
 _LISTS: Final = ("promote", "demote", "remove")
 
-# Returned for each member when a change is done.
+# The fields that are returned for each member when a change is done.
 _MEMBER_FIELDS: Final = ("id", "name", "address", "peer_address", "version", "wants_vote")
 
 Done = Callable[[Answer], None]
@@ -48,9 +48,9 @@ Done = Callable[[Answer], None]
 class NewMember:
     """A member to add.
 
-    `name`: empty if the member at `peer_address` brings its own. `learner` None: as recorded earlier, or a voter if
-    there is no record. `incarnation` None: any data directory; the first member that starts with this name takes the
-    record.
+    `name` is empty if the member at `peer_address` supplies its own name. If `learner` is None, an earlier record
+    decides; without a record the member becomes a voter. If `incarnation` is None, any data directory is accepted, and
+    the first member that starts with this name takes the record.
     """
 
     name: str
@@ -73,7 +73,7 @@ class Request:
 
 @dataclass(slots=True)
 class _Job:
-    """The running change. `index`: log index of the configuration that has to be applied; 0 until it is proposed."""
+    """The running change. `index` is the log index of the configuration to wait for, or 0 until it is proposed."""
 
     request: Request
     done: Done
@@ -142,7 +142,7 @@ def _is_name(value: Any) -> bool:
 
 
 def name_of(node_id: NodeId, members: Sequence[Mapping[str, Any]]) -> str:
-    """For messages. The id stands for a member that has no name yet."""
+    """The name of a member for messages, or its id if it has no name yet."""
     return next((member["name"] for member in members if member["id"] == node_id), "") or str(node_id)
 
 
@@ -329,7 +329,7 @@ class Reconfiguration:
     def on_applied(self, index: Index) -> None:
         """The entry at `index` is applied.
 
-        The change is done once its last configuration is (a joint one is followed by another).
+        The change is done once its last configuration is applied. A joint configuration is followed by another one.
         """
         job = self.job
         if job is None or not job.index or index < job.index:
@@ -367,5 +367,5 @@ class Reconfiguration:
                 try:
                     self._raft.propose_change(Change(promote=frozenset({member["id"]})))
                 except RaftKVError:
-                    continue  # it has not caught up, or another change is running: the next tick tries again
+                    continue  # The learner has not caught up, or another change is running. The next tick retries.
                 return

@@ -1,5 +1,4 @@
-"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's
-Ready).
+"""One turn of a member: it runs the scheduled steps (`RunQueue`), then the core's `Effects` (etcd's Ready).
 
 Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply,
 answer (raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the
@@ -24,7 +23,7 @@ WRITES: Final = 2
 READ_ROUNDS: Final = 4
 PORTIONS: Final = 8
 WATCHES: Final = 16
-APPLY: Final = 32  # committed entries are left for the next turn
+APPLY: Final = 32  # Committed entries are left to apply in the next turn.
 ALL: Final = 63
 REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
 
@@ -35,7 +34,7 @@ DEFERRED_ENTRY_BYTES_MAX: Final = 1024
 class RunQueue:
     """Which steps have work in the next turn (`due`).
 
-    What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work.
+    Code that creates work for a step, or unblocks it, schedules that step. Steps are never polled for work.
     `Replica.turn` carries out the scheduled steps in this order:
 
         LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these
@@ -46,8 +45,8 @@ class RunQueue:
         WATCHES     start watches, deliver events
         then        what the core asks for: send, save, apply, answer; last, the sync of the journal
 
-    Applied entries let the next entry and the next round start, so a turn goes through the steps once more if they were
-    scheduled meanwhile. Each tick schedules all steps: this ends waits that end by time alone, like the pause after a
+    Applying entries allows the next entry and the next read round to start, so a turn repeats the steps once if they
+    were scheduled meanwhile. Each tick schedules all steps. That ends purely timed waits, such as the pause after a
     refused proposal.
     """
 
@@ -55,12 +54,16 @@ class RunQueue:
 
     def __init__(self) -> None:
         self.due = 0
-        self.is_awake = False  # a turn is scheduled or runs
-        self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
-        self.turn: Callable[[], None] | None = None  # runs a turn at once; the caller sets `is_awake` first
+        self.is_awake = False  # True while a turn is scheduled or running.
+        self.wake: Callable[[], None] = lambda: None  # Asks the owner to run a turn soon.
+        self.turn: Callable[[], None] | None = None  # Runs a turn at once. The caller sets `is_awake` first.
 
     def schedule(self, steps: int = ALL) -> None:
-        """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""
+        """Schedule `steps` for the next turn.
+
+        The default, all steps, is for events that may unblock any of them: a client reads its answers again, the disk
+        has room, or the role has changed.
+        """
         if not self.is_awake:
             self.wake()
         self.due |= steps
@@ -88,7 +91,8 @@ class ReplicaListener(Protocol):
 class Replica:
     """Drives a Raft core with a journal, a network and a state machine. One owner; nothing here blocks.
 
-    Inputs (`receive`, `on_*`) ask for a turn if there is something to do. After other calls on `raft` the owner does.
+    The inputs (`receive`, `on_*`) request a turn if there is work. An owner that calls `raft` directly must request the
+    turn itself.
     """
 
     __slots__ = (
@@ -133,20 +137,22 @@ class Replica:
         self._limits = limits
         self._listener = listener
         self._run_queue = listener.run_queue
-        # Per turn, so that a follower that catches up does not block the loop.
+        # The budget is per turn, so that a follower that is catching up does not block the loop.
         self._apply_budget_bytes = apply_budget_bytes
-        self._applies_in_parts = False  # the first entry of the backlog
-        self._defers_apply = False  # the backlog waits, see `_may_defer_apply`
-        self._has_steps = False  # a tick or a request has scheduled steps for this turn
-        self._backlog: deque[Entry] = deque()  # committed, not applied
-        self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
-        self._must_sync = False  # there were saves since the last sync
-        self._snapshot: SnapshotReader | None = None  # offered to the core; open while followers may need it
+        self._applies_in_parts = False  # True while the first entry of the backlog is partly applied.
+        self._defers_apply = False  # True while applying the backlog is deferred, see `_may_defer_apply`.
+        self._has_steps = False  # True if a tick or a request has scheduled steps for this turn.
+        self._backlog: deque[Entry] = deque()  # Entries that are committed but not applied.
+        # For each pending save: its ticket, its save id, and the messages to send once it is durable.
+        self._unsaved: deque[tuple[int, int, list[Message]]] = deque()
+        self._must_sync = False  # True if there were saves since the last sync.
+        # The snapshot that is offered to the core. It stays open while followers may need it.
+        self._snapshot: SnapshotReader | None = None
         self._making_snapshot = False
         self._installing: SnapshotMeta | None = None
         self._compacted_index = raft.log.start_index
         self.digests = Digests(limits.digests_kept_max, state_machine.store.applied_index, state_machine.store.digest)
-        self.snapshot_bytes_sent = 0  # of chunks, including repeated ones
+        self.snapshot_bytes_sent = 0  # Chunks that are sent again count again.
         self.snapshot_bytes_received = 0
 
     # Inputs.
@@ -196,7 +202,7 @@ class Replica:
             while self._backlog and self._backlog[0].index <= meta.index:
                 self._backlog.popleft()
             self.digests.restart(meta.index, self.state_machine.store.digest)
-            self.raft.report_digest(0, 0)  # a report that is not sent yet is about the old store
+            self.raft.report_digest(0, 0)  # An unsent digest report would describe the old store.
         self.raft.on_snapshot_installed(meta, ok)
         self._run_queue.schedule()
 
@@ -224,7 +230,8 @@ class Replica:
             if not self._run_queue.due & REQUESTS:
                 break
         if self._must_sync:
-            self._sync()  # last: it makes all of this durable at once, while the followers save the same entries
+            # The sync comes last, so that one sync covers the whole turn and overlaps with the followers' saves.
+            self._sync()
 
     def compare_digests(self) -> None:
         """Once per tick, before `Raft.tick`: report and compare digests.
@@ -275,7 +282,9 @@ class Replica:
         if effects.save_id:
             self._save(effects)
             if effects.entries and not self.raft.is_leader:
-                self._sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
+                # A follower syncs before it applies, because the leader is waiting for the acknowledgement and nobody
+                # is waiting for the apply.
+                self._sync()
         if effects.received_chunks:
             self._store_chunks(effects.received_chunks)
         if effects.snapshot_chunks:
@@ -319,11 +328,11 @@ class Replica:
         self._journal.sync()
 
     def _may_defer_apply(self, effects: Effects) -> bool:
-        """A follower that gets one small entry after the other applies them together, if no client of it waits for
-        them.
+        """Whether a follower may collect small entries that arrive one by one, to apply them together.
 
-        One by one they take longer, and take the processor just when the leader needs it for its answer. They are
-        applied with the next tick or request, or with the message that commits the last one and brings no new entry.
+        It may if none of its clients waits for them. Applying them singly takes longer, and uses the CPU just when the
+        leader needs it to answer. Deferred entries are applied on the next tick or request, or when a message commits
+        the last one without bringing a new entry.
         """
         return (
             len(effects.entries) == len(effects.committed) == 1
@@ -335,9 +344,9 @@ class Replica:
     def _apply_backlog(self) -> None:
         """Apply committed entries, until the budget of the turn is used up.
 
-        Three things stop it earlier. A snapshot is being installed, or the store has no room until a commit has ended:
-        both ends schedule all steps. Or a large entry is applied in parts: it goes on in the next turn, so that
-        heartbeats are sent and read meanwhile.
+        Applying stops earlier in three cases. The first two are a running snapshot installation and a store that has no
+        room until its commit ends. All steps are scheduled when either is over. The third is a large entry that is
+        applied in parts. It continues in the next turn, so that heartbeats are sent and received meanwhile.
         """
         if self._installing is not None:
             return
@@ -359,7 +368,7 @@ class Replica:
             self._listener.on_applied(entry, answers)
             if self._applies_in_parts:
                 self._applies_in_parts = False
-                self._run_queue.schedule()  # reads and watches have waited for the whole entry
+                self._run_queue.schedule()  # Reads and watches were blocked until the whole entry was applied.
 
     # Snapshots.
 
@@ -380,7 +389,7 @@ class Replica:
     def _store_chunks(self, chunks: Sequence[InstallSnapshot]) -> None:
         for message in chunks:
             if self._installing is not None:
-                continue  # duplicates of the snapshot that is being installed
+                continue  # The chunk is a duplicate from the snapshot that is being installed.
             meta = message.snapshot
             self.snapshot_bytes_received += len(message.data)
             next_offset = self.state_machine.receive_chunk(meta, message.offset, message.data)

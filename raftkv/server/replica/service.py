@@ -6,9 +6,8 @@ A put takes these steps:
 3. replica.py saves and replicates the entry, applies it once it is committed, and calls `on_applied` with the answers.
 4. `on_applied` passes the answers on to the group's `ResponseSink`.
 
-Linearizable reads and requests about leases wait for a ReadIndex round (reads.py).
-`forward` asks the leader for clients that cannot be redirected (forwarding.py). Members' own writes:
-system_proposals.py.
+Linearizable reads and lease requests wait for a ReadIndex round (reads.py). `forward` serves clients that cannot be
+redirected (forwarding.py). system_proposals.py makes the member's own writes.
 """
 
 from operator import itemgetter
@@ -107,17 +106,15 @@ class Redirects:
         ]
 
     def no_quorum(self) -> NoQuorum:
-        """For a member that cannot reach a majority. The request was not executed."""
+        """The error of a member that cannot reach a majority. The request was not executed."""
         return NoQuorum(details={"members": self.members()})
 
     def shutting_down(self) -> ShuttingDown:
-        """For a member that is shutting down."""
+        """The error of a member that is shutting down."""
         return ShuttingDown(details={"leader": self.leader(), "members": self.members()})
 
     def not_leader_error(self) -> RaftKVError:
-        """NotLeader with the leader and the members, or NoQuorum if this member knows no leader and reaches no
-        majority.
-        """
+        """NotLeader with hints, or NoQuorum if this member knows no leader and cannot reach a majority."""
         if self._raft.leader == NO_NODE and not self._raft.has_quorum_contact():
             return self.no_quorum()
         return NotLeader(details={"leader": self.leader(), "members": self.members()})
@@ -142,7 +139,7 @@ class VersionGate:
     def refusal(self, commands: Sequence[Command]) -> Unsupported | None:
         """The error if one of the commands cannot be proposed now.
 
-        Most commands exist since the first release: one lookup each.
+        Most commands exist since the first release and cost only one set lookup.
         """
         known_to_all = self._known_to_all
         for command in commands:
@@ -191,18 +188,19 @@ LACKS_ENTRIES = (
     "it does not vote until a leader that a majority of the others has elected sends them"
 )
 
-# While this many of its entries are not applied yet, the leader queues writes for the next entry: one entry of 256
-# requests costs a quarter of four entries of 64. Two, so that the leader's disk and the followers work at the same
-# time.
+# While this many of its entries are not applied yet, the leader queues writes for the next entry. One entry of 256
+# requests costs a quarter as much as four entries of 64. With two entries in flight, the leader's disk and the
+# followers work in parallel.
 ENTRIES_IN_FLIGHT_MAX = 2
 SWEEP_INTERVAL_MS = 500
-# Without a tick for this long, a member was paused. Clients renew a lease when a third of its TTL has passed, so a
-# shorter pause leaves them more than a third even of the shortest TTL.
+# A member that had no tick for this long counts as paused. Clients renew a lease after a third of its TTL, so a shorter
+# pause leaves them more than a third of even the shortest TTL.
 PAUSE_MS_MIN = 500
-OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
-READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
-BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves the backup to another one
-SEGMENT_BYTES_PER_LOGIN = 4_096  # a login takes about 200 bytes of the log
+OLD_LEADER_GRACE_DIVISOR = 4  # Answers from the previous leader are awaited for an election timeout divided by this.
+READ_ROUND_TIMEOUT_MS = 500  # The election timeout is used instead if it is longer.
+BACKUP_CONFIRMATION_MS_MAX = 10_000  # A member that needs longer to catch up leaves the backup to another member.
+# On a full disk, one login is allowed per this many bytes of a segment. A login takes about 200 bytes of the log.
+SEGMENT_BYTES_PER_LOGIN = 4_096
 _operation_of: Final = itemgetter(0)
 
 
@@ -229,10 +227,9 @@ class Service:
         self._state_machine = state_machine
         self._limits = limits
         self._redirects = Redirects(raft, state_machine, bootstrap.names)
-        self._store_check = StoreCheck(raft, state_machine)  # None once there is a store
-        self.may_lack_store = (
-            True  # until `no_store` has once been None; the hot path reads it first and saves that call
-        )
+        self._store_check = StoreCheck(raft, state_machine)  # Its `why_missing` returns None once there is a store.
+        # False once `no_store` has returned None. The hot path checks this flag to avoid that call.
+        self.may_lack_store = True
         self._version_gate = VersionGate(state_machine)
         self._shares = Shares()
         self._proposed_writes = ProposedWrites()
@@ -247,7 +244,7 @@ class Service:
             state_machine, bootstrap, own_record, self.forward, history, limits.quota_bytes
         )
         self.space = SpaceControl(raft, state_machine, limits, self._submit_first, self.ask_member)
-        self.writers = Writers()  # the protocol handlers count, because they know the client's address
+        self.writers = Writers()  # The protocol handlers do the counting, because they know the client's address.
         self._reconfiguration = Reconfiguration(
             raft,
             state_machine,
@@ -259,13 +256,16 @@ class Service:
         self.watch_service = WatchService(
             state_machine.watches, self.submit_reads, self.deadline, limits, lambda: self.run_queue.schedule(WATCHES)
         )
-        self.now_ms: Milliseconds = 0  # of the last tick or turn; deadlines are compared with it
-        self._clock_base_ms: Milliseconds | None = None  # replicated time at the start of this leadership, if any
+        self.now_ms: Milliseconds = 0  # The time of the last tick or turn. Deadlines are compared with it.
+        # The replicated time at which this member began to lead. None if it does not lead.
+        self._clock_base_ms: Milliseconds | None = None
         self._leader_since_ms: Milliseconds = 0
-        self._failover_until_ms: Milliseconds = 0  # an election timeout after the last tick with a leader
+        # One election timeout after the last tick at which a leader was known.
+        self._failover_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
         self.is_closing = False
-        self.write_block: RaftKVError | None = None  # set by the owner while the disk is full: the error for new writes
+        # The error for new writes. The owner sets it while the disk is full.
+        self.write_block: RaftKVError | None = None
         self.read_block: Unreachable | None = None  # the error for linearizable reads while this member cannot catch up
         self._logins_while_full = 0
         self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
@@ -289,7 +289,7 @@ class Service:
 
     @property
     def limits_in_force(self) -> LimitsInForce:
-        """What requests are checked against. Ask for each request: `raftkv limits set` changes them."""
+        """The limits that requests are checked against. Read them per request, as `raftkv limits set` changes them."""
         return self._state_machine.store.limits_in_force
 
     def refusal_without_store(self) -> RaftKVError | None:
@@ -299,11 +299,12 @@ class Service:
             return None
         details: dict[str, Any] = {"lacks": "store"}
         if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
-            # By the empty list of members, clients know that the cluster is just starting, and wait longer.
+            # The empty member list tells clients that the cluster is just starting, so they wait longer.
             error = self.not_leader_error()
             error.details.update(details)
             return error
-        # Clients of all releases ask another member after this code. After `overloaded` they would stay.
+        # Clients of all releases try another member after `unreachable`. After `overloaded` they would stay with this
+        # one.
         return Unreachable(why.value, details=details)
 
     def submit_writes(self, group: Group) -> None:
@@ -319,7 +320,8 @@ class Service:
         if refusal is None and store.cluster.alarms and any(command[0] == RESERVED for command in group.commands):
             refusal = refusal_of_reserved(self._limits, store.db_size_in_use_bytes)
         if refusal is None and store.auth.quotas and group.caller.user:
-            refusal = self._state_machine.refusal  # a quota of bytes is checked by reading the store
+            # Checking a byte quota reads the store, so the store must be readable.
+            refusal = self._state_machine.refusal
         if refusal is not None:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
@@ -368,7 +370,7 @@ class Service:
         self.run_queue.schedule(READ_ROUNDS)
 
     def submit(self, group: Group) -> None:
-        """Reads are answered here, everything else by the leader, for clients that cannot be redirected."""
+        """Serve a client that cannot be redirected: answer reads here, and forward everything else to the leader."""
         command = group.commands[0]
         if command[0] not in READS:
             self.forward(group)
@@ -397,7 +399,7 @@ class Service:
             self.run_queue.schedule()
 
     def ask_member(self, group: Group, member: NodeId) -> None:
-        """Send a REPORT to another member. One of an older version refuses it."""
+        """Send a REPORT query to another member. A member of an older version refuses it."""
         assert group.commands[0][0] == REPORT, "writes go to the leader"
         self._forwarding.send(group, member, self.now_ms)
 
@@ -409,8 +411,8 @@ class Service:
     def confirm_backup(self, done: Callable[[RaftKVError | None], None], *, stale: bool = False) -> None:
         """Decide whether this member may give a backup now. `done` is called once, possibly before this returns.
 
-        It gets None once the applied state has every write that was acknowledged before this call (ReadIndex, 6.4), and
-        otherwise the error. With `stale` no quorum is asked, but the member still needs a store that can be read.
+        `done` gets None once the applied state has every write that was acknowledged before this call (ReadIndex, 6.4).
+        Otherwise it gets the error. With `stale`, no quorum is asked, but the member still needs a readable store.
         """
         deadline_ms = self.deadline(BACKUP_CONFIRMATION_MS_MAX)
         group = Group(_Confirmation(done), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER)
@@ -425,7 +427,7 @@ class Service:
         return self._state_machine.store.access
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """As the method of Store, at the applied state."""
+        """See `Store.is_request_of_another`. The answer reflects the applied state."""
         return self._state_machine.store.is_request_of_another(request_id, user)
 
     def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
@@ -443,13 +445,13 @@ class Service:
         self._write_queue.on_dropped = self._proposed_writes.on_dropped = listener
 
     def report_write_latency(self, listener: Callable[[float], None]) -> None:
-        """Have `listener` called for each entry of writes with the seconds from arrival to answer of its oldest one."""
+        """Call `listener` for each entry of writes, with the latency of its oldest write in seconds."""
         self._proposed_writes.on_latency = listener
 
     def on_disk_checked(self, problem: str, *, takes_entries: bool) -> None:
         """Find out whether this member can catch up, and send its readers to other members if it cannot.
 
-        `problem`: "full", "stalled", or empty. `takes_entries`: what the leader sends can still be stored.
+        `problem` is "full", "stalled", or empty. `takes_entries` says whether the leader's entries can still be stored.
         """
         raft, store = self._raft, self._state_machine.store
         # A leader has all entries in memory. But no member applies them while its store waits for a commit.
@@ -483,11 +485,12 @@ class Service:
             self.run_queue.schedule(PORTIONS)
         if due & PORTIONS and self._state_machine.store.quota_use.uncounted:
             self._count_quota_use()
-        if due & WATCHES and not self._state_machine.store.is_applying:  # no watch starts within an entry
+        # A watch must not start in the middle of an entry.
+        if due & WATCHES and not self._state_machine.store.is_applying:
             self.watch_service.step()
 
     def _count_quota_use(self) -> None:
-        """One step per turn. Each tick starts it, so it also goes on after the store was not readable."""
+        """Count one step of quota usage per turn. Each tick restarts this, so it resumes after an unreadable store."""
         store = self._state_machine.store
         if self._state_machine.refusal is None and not store.is_applying:
             store.quota_use.step()
@@ -536,8 +539,8 @@ class Service:
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
-            # Not at once: when a leader falls silent, the answers to the first pre-vote may still be on their way.
-            # Unlike a read, a watch that Go's client has lost in this way is not tried again.
+            # Watches are not ended at once: just after a leader fails, the answers to the first pre-vote may still be
+            # in flight. etcd's Go client retries a read that fails in this way, but not a watch.
             if self.is_leaderless:
                 self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
@@ -550,14 +553,14 @@ class Service:
             )
 
     def _on_pause(self, now_ms: Milliseconds) -> None:
-        """Time has passed, but there was no tick.
+        """Account for a period without ticks.
 
-        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first call
-        afterwards comes here before anything is done with the time, be it a tick or a turn.
+        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first tick or turn
+        afterwards calls this before it uses the time.
         """
         pause_ms = now_ms - self.now_ms
         if self._clock_base_ms is not None:
-            self._leader_since_ms += pause_ms  # replicated time advances only while there is a leader that runs
+            self._leader_since_ms += pause_ms  # Replicated time advances only while a leader is running.
             self._lessor.on_pause(pause_ms, now_ms)
 
     def begin_shutdown(self) -> None:
@@ -636,11 +639,12 @@ class Service:
         if self._reconfiguration.job is not None:
             self._reconfiguration.on_applied(entry.index)
         if self._write_queue.pending_commands:
-            self.run_queue.schedule(WRITES)  # one entry less is in flight
+            self.run_queue.schedule(WRITES)  # One entry fewer is in flight.
         if self._pending_reads.pending_commands:
-            self.run_queue.schedule(READ_ROUNDS)  # their index may be applied now
+            self.run_queue.schedule(READ_ROUNDS)  # The index that the reads wait for may be applied now.
         if store.quota_use.uncounted:
-            self.run_queue.schedule(PORTIONS)  # so that a new quota on a few keys holds for the next write
+            # Counting starts at once, so that a new quota on a few keys applies to the next write.
+            self.run_queue.schedule(PORTIONS)
         if self._state_machine.watches.dirty:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
@@ -711,12 +715,15 @@ class Service:
         raft, limits = self._raft, self._limits
         if self.is_closing or not raft.is_leader or raft.lacks_store:
             return self._refusal_on_follower()
-        if group.commands[0][0] in SYSTEM_WRITES:  # they are few, and must get through when clients send too much
+        # System writes are few, and they must get through even when clients overload the member.
+        if group.commands[0][0] in SYSTEM_WRITES:
             return self._refusal_of_system_write(group.commands[0])
         if self.write_block is not None:
             return self.write_block
         if self.may_lack_store and self.no_store is not None:
-            return self.refusal_without_store()  # only now, because the write that founds the cluster needs no store
+            # This check follows the one for system writes, because the write that bootstraps the cluster needs no
+            # store.
+            return self.refusal_without_store()
         queue, proposals = self._write_queue, self._proposed_writes
         commands = proposals.pending_commands + queue.pending_commands + len(group.commands)
         size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes
@@ -731,7 +738,8 @@ class Service:
         if self.write_block is None:
             self._logins_while_full = 0
         elif command[0] == ISSUE_TOKEN and isinstance(self.write_block, NoSpace) and self._state_machine.store.has_room:
-            # Clients of etcd cannot read without a token. Most of the log's last file stays free for elections.
+            # Logins are allowed on a full disk, because etcd clients cannot read without a token. Their number is
+            # limited, so that most of the last segment stays free for elections.
             self._logins_while_full += 1
             if self._logins_while_full <= self._limits.wal_segment_bytes // SEGMENT_BYTES_PER_LOGIN:
                 return None
@@ -757,8 +765,8 @@ class Service:
     def _propose_entries(self) -> None:
         """Propose queued writes, one log entry at a time.
 
-        They wait while enough entries are in flight, the store has no room, or leadership is being transferred.
-        Near the quota, large ones also wait until history has given way (space.py).
+        Writes wait while enough entries are in flight, the store has no room, or leadership is being transferred. Near
+        the quota, large writes also wait until compaction has freed space (space.py).
         """
         queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
         while (

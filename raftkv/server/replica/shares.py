@@ -1,11 +1,10 @@
-"""The leader refuses writes that exceed the quota of a role, the share of a holder, or reach into a reserve.
+"""The leader refuses writes that exceed a role's quota or a holder's share, or that would use up a reserve.
 
-These rules are not part of apply. So they hold in every format of the store, a refused write does not reach the log,
-and apply does not depend on sizes that each member counts in its own time. What an admitted write may take is claimed
-until it is answered, so that a burst of writes cannot exceed a limit.
-A password that apply would drop is refused here, too.
+These rules are not part of apply. So they hold in every store format, a refused write does not reach the log, and apply
+does not depend on sizes that each member counts at its own pace. What an admitted write may use is claimed until it is
+answered, so that a burst cannot exceed a limit. A password that apply would drop is refused here, too.
 
-The errors of limits are those of a full cluster, because clients of all versions, and those of etcd, can handle them.
+The errors are the same as for a full cluster, because all raftkv and etcd clients can handle those.
 """
 
 from typing import Final, Hashable, Sequence
@@ -26,13 +25,16 @@ from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
 
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
-"""On top of a small quota."""
+"""The minimum reserve on top of a quota, which matters for small quotas."""
 SHORT_LEASE_MS: Final = 60_000
 """Older clients and those of etcd cannot ask for the reserve, so their locks are recognized by a short TTL."""
 RESERVED_SHARE_PERCENT: Final = 85
-"""A user's share of leases with RESERVED. It ends before the reserve begins, which is for all users."""
+"""A user's share of leases for RESERVED writes. It ends below the reserve, which is kept for all users."""
 WIDE_SHARE_PERCENT: Final = 90
-"""The share of a whole pool, and of a tenant in all pools: a tenant that has its share in one pool leaves room."""
+"""The share of a whole pool, and of a tenant across all pools.
+
+It is above the share of a tenant in one pool, so that a tenant that reaches that share leaves room.
+"""
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
 COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED, USER_CHANGE_PASSWORD}
@@ -51,11 +53,12 @@ class Shares:
     """The admission of one member's writes while it leads."""
 
     def __init__(self) -> None:
-        # By writes that are not answered yet: (kind,) of the cluster, (kind, holder), and (kind, "role", role).
+        # The amounts claimed by unanswered writes. The keys are (kind,) for the cluster, (kind, holder) and (kind,
+        # "role", role).
         self._claimed = Tally()
 
     def admit(self, store: Store, group: Group) -> Group | None:
-        """The group to propose, which may lack refused commands. None: all were refused, and have their answers."""
+        """Return the group to propose, without its refused commands. None if all were refused and answered."""
         user = group.caller.user
         if user == MEMBER_USER:
             return group
@@ -72,7 +75,7 @@ class Shares:
     def _admit_each(self, store: Store, group: Group, roles: Sequence[str], is_new_session: bool) -> Group | None:
         user = group.caller.user
         claims: Claims = []
-        # Root has no share, because it must be able to mend a cluster whose sessions are nearly used up.
+        # Root is exempt from shares, because it must be able to repair a cluster whose sessions are nearly used up.
         if is_new_session and not store.auth.has_root_role(user):
             try:
                 self._claim(self._session(store, user), claims)
@@ -80,13 +83,13 @@ class Shares:
                 if any(command[1] for command in group.commands):
                     group.refuse(error)
                     return None
-                # Writes without a sequence only carry the session of their connection, and do not need it.
+                # Writes without a sequence number carry their connection's session but do not need it.
                 group.session, group.register = None, False
         session = store.sessions.get(group.session or b"")
         refusals: dict[int, Answer] = {}
         for position, command in enumerate(group.commands):
             if session is not None and command[1] in session.answers:
-                continue  # a retry gets its first answer, and takes nothing
+                continue  # A retry gets the stored answer and claims nothing.
             try:
                 self._claim(self._wanted_by(store, user, roles, command), claims)
             except RaftKVError as error:
@@ -104,7 +107,7 @@ class Shares:
             self._claimed.add(name, amount)
         claims += wanted
 
-    # Each of these returns what a command would take, or raises its refusal.
+    # Each of these methods returns what a command would claim, or raises the error that refuses it.
 
     def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
         is_reserved = command[0] == RESERVED
@@ -166,9 +169,10 @@ class Shares:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
-        # A first request passes the shares of its tenant and pool. Names can be made up, so that ends before the limit.
+        # The first request of a user, or of a tenant if there is no user, is exempt from all shares. Clients can invent
+        # names, so the exemption ends shortly before the limit.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
-        # The one that has the most is named, because that is where requests have to end.
+        # The error names the holder with the most requests, because that holder has to release some.
         for holder, own in () if is_first else sorted(zip(holders, owns, strict=True), key=lambda pair: -pair[1]):
             is_wide = isinstance(holder, Holder) and None in holder
             is_pool = isinstance(holder, Holder) and holder.tenant is None

@@ -1,9 +1,9 @@
-"""Makes history give way before a store reaches its quota: the leader compacts by size, and slows writes meanwhile.
+"""Frees history before a store reaches its quota: the leader compacts by size and slows writes meanwhile.
 
-The stores of the members differ in size, so the leader asks the others for theirs. All have the same history, so it
-takes that figure from its own store. A compaction is an ordinary COMPACT, which every version applies.
-The majority decides: a minority that is fuller, or has a lower quota, causes no compaction, no delay and no alarm.
-Slowed writes wait in the leader's queue; small ones and those that need no space pass them.
+The members' stores differ in size, so the leader asks the others for theirs. The history is the same on all members, so
+the leader takes its size from its own store. A compaction is an ordinary COMPACT, which every version applies. The
+majority decides: a minority that is fuller, or has a lower quota, causes no compaction, delay or alarm. Slowed writes
+wait in the leader's queue. Small writes and those that need no space overtake them.
 """
 
 from dataclasses import dataclass
@@ -22,53 +22,57 @@ from raftkv.wire.identity import MEMBER
 
 SPACE: Final = "space"  # the REPORT that is answered with a StoreSize
 
-# Of the quota. History alone stays below the 80 % at which `raftkv doctor` and the alerts warn.
+# These are percentages of the quota. History alone keeps a store below the 80 % at which `raftkv doctor` and the alerts
+# warn.
 MEASURE_PERCENT: Final = 50
 KEEP_PERCENT: Final = 65
 COMPACT_PERCENT: Final = 75
 SLOW_PERCENT: Final = 90
 FULL_PERCENT: Final = 98
-WORTHWHILE_DIVISOR: Final = 200  # less history than this part of the quota is never compacted because of its size
+WORTHWHILE_DIVISOR: Final = 200  # History smaller than the quota divided by this is never compacted by size.
 
-# The part of the free space that writes may take in one tick. A store holds a value twice, in pages with gaps.
+# In one tick, writes may take the free space divided by one of these. A store holds each value twice, in pages that are
+# only partly filled.
 FAST_DIVISOR: Final = 4
 SLOW_DIVISOR: Final = 200
-CREDIT_BYTES_MIN: Final = 2 * KIB  # so that locks are taken even without free space
+CREDIT_BYTES_MIN: Final = 2 * KIB  # The minimum credit lets clients take locks even without free space.
 UNLIMITED_BYTES: Final = 1 << 60
 
-INTERVAL_MS: Final = 100  # between two compactions, and between two questions to a member
-QUIET_INTERVAL_MS: Final = 1_000  # between two questions while little is written
+INTERVAL_MS: Final = 100  # The minimum time between two compactions, and between two size queries to a member.
+QUIET_INTERVAL_MS: Final = 1_000  # The time between two size queries while little is written.
 ASK_AFTER_BYTES: Final = 64 * KIB
 REPORT_AGE_MS_MAX: Final = 2_000
-STALL_MS_MAX: Final = 5_000  # a member whose compaction stands still for longer does not slow the cluster
-OLDER_FREEING_MS: Final = 3_000  # an older version is taken to have freed its history after this time
+STALL_MS_MAX: Final = 5_000  # A member whose compaction is stalled for longer does not slow the cluster.
+OLDER_FREEING_MS: Final = 3_000  # A member of an older version is assumed to have freed its history after this time.
 NEWEST_REVISION_MS: Final = 3_000
 RECENT_MS: Final = 600_000
 ALARM_DELAY_MS_MAX: Final = 10_000
-ALARM_EXCESS_BYTES: Final = 4 * MIB  # or a tenth of the quota; the entries in flight may exceed a small quota by this
+# The alarm is delayed up to this excess over the quota, or a tenth of the quota if that is more. The entries in flight
+# alone may exceed a small quota by this much.
+ALARM_EXCESS_BYTES: Final = 4 * MIB
 
 
 class StoreSize(NamedTuple):
-    """What a member tells the leader."""
+    """The size of a store, as a member reports it to the leader."""
 
-    used_bytes: int  # after its next commit
+    used_bytes: int  # The expected size after the store's next commit.
     quota_bytes: int
-    freed_revision: Revision  # the history before it is removed from the disk
+    freed_revision: Revision  # The history before this revision is removed from the disk.
     compaction_steps: int
 
 
 @dataclass(slots=True)
 class _Member:
-    """The last size of a member, and the sink of the question for it."""
+    """The last reported size of a member. It is also the sink for the size query."""
 
     size: StoreSize | None = None
     asked_ms: Milliseconds = -REPORT_AGE_MS_MAX
-    reported_ms: Milliseconds = 0  # when the question was asked that `size` answers
-    progress_ms: Milliseconds = 0  # when its compaction last advanced, or had nothing to do
+    reported_ms: Milliseconds = 0  # The time at which the query that `size` answers was sent.
+    progress_ms: Milliseconds = 0  # The time at which the member's compaction last advanced or had nothing to do.
     written_at_question: int = 0
     written_at_report: int = 0
     is_asked: bool = False
-    is_older: bool = False  # its version does not say how far its compaction is
+    is_older: bool = False  # True if the member's version does not report the progress of its compaction.
     takes_answers: bool = True
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
@@ -80,7 +84,7 @@ class _Member:
         if not self.is_older:
             self.note(StoreSize(*answer[1][: len(StoreSize._fields)]), self.asked_ms)
         elif "db_size_in_use_bytes" in (status := answer[1].get("status", {})):
-            # An older version answers every question that it does not know with its status.
+            # An older version answers every unknown query with its status.
             self.note(StoreSize(status["db_size_in_use_bytes"], status["quota_bytes"], 0, 0), self.asked_ms)
         self.written_at_report = self.written_at_question
 
@@ -109,9 +113,10 @@ class SpaceControl:
         self._ask_member = ask_member
         self._own = _Member()
         self._others: dict[NodeId, _Member] = {}
-        self._sizes: dict[NodeId, StoreSize] = {}  # those known at the last tick; a follower knows only its own
-        self.written_bytes = 0  # the leader adds each entry that it proposes, and takes it from `credit_bytes`
-        self._is_compacting = False  # a COMPACT is proposed and not answered
+        self._sizes: dict[NodeId, StoreSize] = {}  # The sizes known at the last tick. A follower knows only its own.
+        # The leader adds the size of each proposed entry here and subtracts it from `credit_bytes`.
+        self.written_bytes = 0
+        self._is_compacting = False  # True while a proposed COMPACT is unanswered.
         self._next_compaction_ms: Milliseconds = 0
         self._over_quota_since_ms: Milliseconds | None = None
         self._last_tick_ms: Milliseconds = 0
@@ -120,9 +125,10 @@ class SpaceControl:
         self._revision: Revision = 0
         self._revision_since_ms: Milliseconds = 0
         self.takes_answers = True
-        self.credit_bytes = UNLIMITED_BYTES  # what may still be proposed until the next tick
-        self.is_slowing = False  # only writes that fit into the credit are proposed
-        self.delays_alarm = False  # this member raises no alarm: history is about to give way, or a majority has room
+        self.credit_bytes = UNLIMITED_BYTES  # The bytes that may still be proposed until the next tick.
+        self.is_slowing = False  # While True, only writes that fit into the credit are proposed.
+        # While True, this member raises no alarm, because history is about to be freed or a majority has room.
+        self.delays_alarm = False
         self.compactions = 0
         self.slowed_ms: Milliseconds = 0
 
@@ -132,13 +138,13 @@ class SpaceControl:
         return self.compactions > 0 and self._last_tick_ms - self._next_compaction_ms < RECENT_MS
 
     def own_size(self) -> StoreSize:
-        """The answer to the leader's question."""
+        """The size of this member's store, as reported to the leader."""
         store = self._state_machine.store
         compaction = store.compaction
         return StoreSize(store.expected_size_bytes, self._limits.quota_bytes, compaction.done, compaction.steps)
 
     def tick(self, now_ms: Milliseconds, pending_bytes: int) -> None:
-        """`pending_bytes`: of the writes that are proposed and not applied."""
+        """Decide on compaction, alarms and credit. `pending_bytes` is the size of proposed but unapplied writes."""
         store, own = self._state_machine.store, self.own_size()
         if self.is_slowing and self._raft.is_leader:
             self.slowed_ms += now_ms - self._last_tick_ms
@@ -157,7 +163,7 @@ class SpaceControl:
                 member.progress_ms = now_ms
         sizes = [(self._others.get(node_id, self._own), self._sizes[node_id]) for node_id in self._emptiest_majority()]
 
-        freed_revisions: list[Revision] = []  # of the members for which writes are slowed
+        freed_revisions: list[Revision] = []  # One revision for each member for which writes are slowed.
         free_bytes = UNLIMITED_BYTES
         any_gives_way = False
         for member, size in sizes:
@@ -165,7 +171,7 @@ class SpaceControl:
             any_gives_way = any_gives_way or gives_way
             if gives_way and _is_above(size, SLOW_PERCENT):
                 freed_revisions.append(size.freed_revision)
-            # If no history can give way, slow writes would only put off the alarm.
+            # If no history can be freed, slowing writes would only postpone the alarm.
             if gives_way or size.used_bytes < size.quota_bytes:
                 free_bytes = min(free_bytes, size.quota_bytes - size.used_bytes)
         self._decide_on_alarm(own, now_ms, gives_way=any_gives_way)
@@ -192,7 +198,7 @@ class SpaceControl:
         return has_quorum(self._raft.configuration, with_room - self._state_machine.store.full_members)
 
     def _emptiest_majority(self) -> list[NodeId]:
-        """The members whose size is known, without the fullest ones that a majority can do without. At least one."""
+        """The members of known size, minus the fullest ones that are not needed for a majority. Never empty."""
         sizes = self._sizes
         node_ids = sorted(sizes, key=lambda node_id: sizes[node_id].used_bytes / sizes[node_id].quota_bytes)
         while len(node_ids) > 1 and self._has_quorum_without(sizes.keys() - node_ids[:-1]):
@@ -204,7 +210,7 @@ class SpaceControl:
         return has_quorum(configuration, configuration.members() - node_ids)
 
     def _lets_oldest_pass(self, freed_revision: Revision, free_bytes: int, now_ms: Milliseconds) -> bool:
-        """Whether writes are proposed in order for one tick. Without that, small writes would starve a large one."""
+        """Whether to suspend slowing for one tick. Otherwise small writes would starve a large one."""
         has_freed = freed_revision > self._passed_revision and free_bytes > 0
         has_room = free_bytes >= FAST_DIVISOR * self._limits.entry_bytes_max
         if not (has_freed or (has_room and now_ms >= self._passed_ms + QUIET_INTERVAL_MS)):
@@ -213,7 +219,10 @@ class SpaceControl:
         return True
 
     def _sizes_of_others(self, now_ms: Milliseconds) -> dict[NodeId, StoreSize]:
-        """The sizes that are known, plus what was proposed since. Asks for new ones."""
+        """The reported sizes of the other members, plus the bytes proposed since.
+
+        Also sends the queries that are due.
+        """
         node_ids = sorted(self._raft.configuration.members() - {self._raft.node_id})
         self._others = {node_id: self._others.get(node_id) or _Member() for node_id in node_ids}
         sizes = {}
@@ -233,13 +242,13 @@ class SpaceControl:
         return sizes
 
     def _is_freeing(self, size: StoreSize) -> bool:
-        """Whether the size includes history that is compacted already."""
+        """Whether the size includes history that is compacted but not yet removed from the disk."""
         return self._state_machine.store.compact_revision > max(size.freed_revision, 1)
 
     def _make_room(self, member: _Member, size: StoreSize, now_ms: Milliseconds) -> bool:
         """Compact, on the leader, if this member needs it. Returns whether its store is going to shrink."""
         store = self._state_machine.store
-        if self._is_freeing(size):  # so its size is no reason to compact more
+        if self._is_freeing(size):  # The size is about to shrink, so it is no reason to compact more.
             return now_ms - member.progress_ms <= STALL_MS_MAX
         if not _is_above(size, COMPACT_PERCENT):
             return False
@@ -249,10 +258,12 @@ class SpaceControl:
         if revision <= max(store.compact_revision, 1):
             return False
         if revision == store.revision and now_ms < self._revision_since_ms + NEWEST_REVISION_MS:
-            # A script that deletes keys and then compacts at the newest revision would fail if that was done already.
+            # The newest revision is spared for a while. A script that deletes keys and then compacts at that revision
+            # would fail if it were already compacted.
             revision -= 1
             if revision <= max(store.compact_revision, 1):
-                return _is_above(size, 100)  # below the quota, the next write ends this wait
+                # Below the quota, the next write creates a newer revision and ends the wait.
+                return _is_above(size, 100)
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:
             self._is_compacting, self._next_compaction_ms = True, now_ms + INTERVAL_MS
@@ -261,22 +272,26 @@ class SpaceControl:
         return True
 
     def _revision_to_compact(self, size: StoreSize) -> Revision:
-        """0 if a compaction would free too little."""
+        """The revision to compact at, or 0 if a compaction would free too little."""
         store = self._state_machine.store
         history, worthwhile_bytes = store.history, size.quota_bytes // WORTHWHILE_DIVISOR
         if store.full_members and _is_above(size, QUOTA_CLEARED_PERCENT):
-            # Writes are refused until the store is below this mark, so all history gives way.
+            # Writes are refused until the store is below this threshold, so all history is compacted.
             return store.revision if history.total_bytes > worthwhile_bytes else history.uncertain_revision
         live_bytes = size.used_bytes - history.total_bytes
         room_bytes = size.quota_bytes - live_bytes
-        # Beside much live data, history may still take a quarter of what is left, and half of that is kept.
+        # If live data fills most of the quota, history may still take a quarter of the rest. A compaction keeps half of
+        # that.
         if history.total_bytes >= max(room_bytes // 4, worthwhile_bytes, 1):
             kept_bytes = max(size.quota_bytes * KEEP_PERCENT // 100 - live_bytes, room_bytes // 8, 0)
             return history.revision_that_keeps(kept_bytes)
         return history.uncertain_revision if _is_above(size, FULL_PERCENT) else 0
 
     def _decide_on_alarm(self, size: StoreSize, now_ms: Milliseconds, *, gives_way: bool) -> None:
-        """The delay has limits of time and size, because a leader of an older version does not compact by size."""
+        """Decide whether to delay this member's alarm.
+
+        The delay is limited in time and size, because a leader of an older version does not compact by size.
+        """
         excess_bytes = size.used_bytes - size.quota_bytes
         if excess_bytes <= 0:
             self._over_quota_since_ms = None

@@ -21,7 +21,7 @@ from raftkv.wire.settings import Settings
 
 SAMPLES_PER_AGE: Final = 32
 SAMPLE_INTERVAL_MS_MIN: Final = 1_000
-SLACK: Final = 10  # a tenth more revisions than the limit may gather, so that not every check proposes a compaction
+SLACK: Final = 10  # History may exceed the revision limit by a tenth, so that not every check proposes a compaction.
 
 
 class AutoCompaction:
@@ -85,8 +85,8 @@ class BootstrapRecord:
 class SystemProposals:
     """Proposes what the store lacks, one command at a time, and is the sink of the answer.
 
-    Every check starts from the store. So whatever became of the last proposal (lost, refused, or repeated by a new
-    leader), the next check corrects it.
+    Every check starts from the state of the store. So if a proposal is lost, refused or repeated by a new leader, the
+    next check still proposes the right thing.
     """
 
     def __init__(
@@ -107,16 +107,17 @@ class SystemProposals:
         self._is_pending = False
         self._last_command: Command = []
         self._last_proposed_ms: Milliseconds = 0
-        self._last_succeeded = False  # the last command is in the log, even if it is not applied here yet
+        self._last_succeeded = False  # True if the last command is in the log, even if it is not applied here yet.
         self.takes_answers = True
-        self.is_due = True  # check again at the next tick, not after the usual interval
+        self.is_due = True  # If True, the next check comes at the next tick instead of after the usual interval.
 
     def propose_missing(
         self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool, ends_alarms: bool
     ) -> None:
         """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time.
 
-        `delays_alarm`: a store over its quota raises no alarm yet. `ends_alarms`: a majority has room (space.py).
+        With `delays_alarm`, a store over its quota raises no alarm yet. With `ends_alarms`, a majority has room, so the
+        leader clears the alarms (space.py).
         """
         self.is_due = False
         store = self._state_machine.store
@@ -125,7 +126,7 @@ class SystemProposals:
             return
         record = self._own_record()
         has_alarm = record[0] in store.full_members
-        # The alarm ends a little below the quota, so that it does not change with every page.
+        # The alarm is cleared only a little below the quota, so that it does not flap with every page.
         bytes_max = self._quota_bytes * QUOTA_CLEARED_PERCENT // 100 if has_alarm else self._quota_bytes
         if not store.cluster_id:
             if leading:
@@ -136,7 +137,8 @@ class SystemProposals:
             self._propose_unless_repeated(builders.set_alarm(record[0], is_on=not has_alarm), now_ms)
         elif not leading:
             return
-        elif ends_alarms and store.full_members:  # a member that is down, or has a lower quota, would keep its alarm
+        # The leader clears the alarm, because a member that is down or has a lower quota would keep it forever.
+        elif ends_alarms and store.full_members:
             self._propose(builders.set_alarm(min(store.full_members), is_on=False), now_ms)
         elif (deadline_ms := store.pool_deadline_ms) is not None and deadline_ms <= clock_ms:
             self._propose(builders.pool_tick(), now_ms)
@@ -161,9 +163,7 @@ class SystemProposals:
         self.is_due = True
 
     def _propose_unless_repeated(self, command: Command, now_ms: Milliseconds) -> None:
-        """Do not repeat a command that is in the log already: a member that applies slowly would fill the
-        log with it.
-        """
+        """Propose a command unless it just succeeded. A member that applies slowly would fill the log with repeats."""
         if not (self._last_succeeded and command == self._last_command and now_ms < self._last_proposed_ms + REPEAT_MS):
             self._propose(command, now_ms)
 
@@ -177,4 +177,4 @@ class SystemProposals:
         """If the command was refused, the next check comes after the usual interval."""
         self._is_pending = False
         self._last_succeeded = answers[0][0] == OK
-        self.is_due = self.is_due or self._last_succeeded  # more may be missing
+        self.is_due = self.is_due or self._last_succeeded  # The store may lack something else, too.

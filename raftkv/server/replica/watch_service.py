@@ -1,7 +1,7 @@
 """Watches and waits of a member's clients.
 
-A watch or a wait starts behind a read barrier: a linearizable read shows that this member has applied everything that
-was acknowledged before. The store delivers the events (store/watch/delivery.py).
+A watch or a wait starts after a read barrier: a linearizable read that shows that this member has applied everything
+that was acknowledged before. The store delivers the events (store/watch/delivery.py).
 
 A member that cannot confirm reads ends all its watches and waits with an error, so that clients continue on another
 member. To notice this it repeats the barrier while there are watches, because a member that falls behind would
@@ -23,7 +23,7 @@ from raftkv.wire.identity import ANONYMOUS, MEMBER, Caller
 
 BARRIER = builders.get(b"\0")
 OPENINGS_PER_STEP = 128
-BARRIER_TIMEOUT_MS: Final = 5_000  # if a barrier takes longer, this member ends its watches
+BARRIER_TIMEOUT_MS: Final = 5_000  # If a barrier takes longer, this member ends its watches.
 BARRIER_INTERVAL_MS: Final = 5_000
 
 
@@ -36,7 +36,7 @@ class Batch(Protocol):
     more: bool
     """Further events of the last revision follow."""
     live: bool
-    """The events are new; False: they were read from history."""
+    """True for new events, False for events that were read from history."""
     revision: Revision
     encoded: dict[str, Any]
 
@@ -73,15 +73,16 @@ class WatchService:
         limits: Limits,
         schedule: Callable[[], None],
     ) -> None:
-        """`schedule`: ask for a call of `step`."""
+        """`schedule` requests a call of `step`."""
         self._hub = hub
         self._deadline = deadline
         self._schedule = schedule
-        self._next_openings: list[_Opening] = []  # for the next barrier
+        self._next_openings: list[_Opening] = []  # Watches and waits that will share the next barrier.
         self._is_barrier_pending = False
-        self._has_full_timeout = False  # the pending barrier has the whole BARRIER_TIMEOUT_MS
+        self._has_full_timeout = False  # True if the pending barrier was given the full BARRIER_TIMEOUT_MS.
         self._next_barrier_ms: Milliseconds = 0
-        self.openings: deque[_Opening] = deque()  # their barrier is confirmed; some start per turn
+        # Watches and waits whose barrier is confirmed. Each turn starts a limited number of them.
+        self.openings: deque[_Opening] = deque()
         self._submit_reads = submit_reads
         self._waits_max = limits.waits_max
 
@@ -108,7 +109,7 @@ class WatchService:
     def close(self, watcher: Any) -> None:
         """End a watch. Its sink gets no further calls."""
         self._hub.cancel(watcher)
-        self._schedule()  # it may have delayed the answer to a progress request
+        self._schedule()  # The watch may have been delaying the answer to a progress request.
 
     def wait(
         self, command: Sequence[Any], done: "Waiter", deadline_ms: Milliseconds, caller: Caller = ANONYMOUS

@@ -14,22 +14,23 @@ from raftkv.wire.commands import Answer
 OnDropped = Callable[[Group, RaftKVError], None]
 """Called for each group that ends without answers, with the error that its sink gets."""
 
-# Commit latencies that a write should have left before its deadline: the next entry may be slower than the fastest one.
+# A write should have this many commit latencies left before its deadline, because the next entry may be slower than the
+# fastest recent one.
 COMMIT_LATENCIES_LEFT_MIN: Final = 4
 SMALLEST_SHARE_DIVISOR: Final = 16
-"""If not all waiting groups fit into an entry, the smallest ones may take this part of its size in addition."""
+"""If not all waiting groups fit into an entry, the smallest may add `entry_bytes_max` divided by this to it."""
 SMALLEST_GROUPS_AMONG: Final = 2_048
-"""They are looked for among so many groups: a long queue must not hold the event loop."""
+"""Only this many groups are searched for the smallest, so that a long queue does not block the event loop."""
 _size_of: Final = attrgetter("size_bytes")
 
 
 class WriteQueue:
     """Writes that wait for the leader's next log entry. A group leaves the queue with `pop_entry` or with an error.
 
-    Under overload, serving strictly in order would serve no write in time: each would reach the front with almost no
-    time left, be committed after its deadline, and be retried. So a write ends here, where it certainly was not
-    executed, when it has spent most of its time in the queue and has little more left than an entry takes. The writes
-    behind it get that time.
+    Under overload, strict FIFO order would serve no write in time. Each would reach the front with almost no time left,
+    be committed after its deadline, and be retried. So the queue refuses a write that has spent most of its time
+    waiting and has only a few commit latencies left. That write was certainly not executed, and the writes behind it
+    gain its time.
     """
 
     __slots__ = (
@@ -70,7 +71,7 @@ class WriteQueue:
         self._count([group], 1)
 
     def _count(self, groups: Sequence[Group], sign: int) -> None:
-        """Groups come (1) or go (-1)."""
+        """Update the counters for groups that enter (`sign` is 1) or leave (-1) the queue."""
         for group in groups:
             self.size_bytes += sign * group.size_bytes
             self.pending_commands += sign * len(group.commands)
@@ -84,8 +85,8 @@ class WriteQueue:
     def pop_entry(self, now_ms: Milliseconds, commit_latency_ms: Milliseconds) -> list[Group]:
         """Remove and return the groups for one log entry: at most `entry_bytes_max`, or one larger group.
 
-        Groups that cannot be committed in time are refused on the way, so the result may be empty.
-        `commit_latency_ms`: the shortest recent time from proposing an entry to applying it.
+        Groups that cannot be committed in time are refused, so the result may be empty. `commit_latency_ms` is the
+        shortest recent time from proposing an entry to applying it.
         """
         groups: list[Group] = []
         too_late: list[Group] = []
@@ -143,7 +144,7 @@ class WriteQueue:
         return taken
 
     def _first_of_each_client(self) -> list[Group]:
-        """The groups that may pass others, smallest first."""
+        """The first group of each client, smallest first. Only these may overtake other groups."""
         first: dict[object, Group] = {}
         for group in self._groups[:SMALLEST_GROUPS_AMONG]:
             first.setdefault(group.session or group.sink, group)
@@ -186,7 +187,8 @@ def _ignore(group: Group, error: RaftKVError) -> None:
     pass
 
 
-LATENCIES_KEPT: Final = 8  # more than entries in flight: a disk that stalls once delays all of those
+# This exceeds the number of entries in flight, because a single disk stall delays all of them.
+LATENCIES_KEPT: Final = 8
 
 
 class ProposedWrites:
@@ -214,10 +216,11 @@ class ProposedWrites:
         """Called once per entry with the time from the arrival of its first group to the answers."""
         self.by_index: OrderedDict[Index, tuple[Term, list[Group], Milliseconds]] = OrderedDict()
         self._latencies_ms: deque[Milliseconds] = deque(maxlen=LATENCIES_KEPT)
-        self.commit_latency_ms: Milliseconds = 0  # shortest recent time from proposal to answers; 0: not known yet
+        # The shortest recent time from proposal to answers, or 0 if it is not known yet.
+        self.commit_latency_ms: Milliseconds = 0
         self.pending_bytes = 0
         self.pending_commands = 0
-        self.failed_commands = 0  # ended with an error after they were proposed
+        self.failed_commands = 0  # The number of commands that ended with an error after they were proposed.
 
     def __len__(self) -> int:
         return len(self.by_index)
@@ -266,7 +269,7 @@ class ProposedWrites:
         if not late:
             return
         self._refuse(late, DeadlineExceeded("the write was not committed in time", may_have_happened=True))
-        for group in late:  # it keeps its place, because answers are aligned with groups
+        for group in late:  # The group keeps its place in the entry, because answers are matched to groups by position.
             group.sink, group.deadline_ms = NOBODY, NEVER_MS
 
     def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:

@@ -1,9 +1,9 @@
-"""Who has sent the most writes to this member in the last minutes: users, or hosts for clients without a login."""
+"""Tracks who sent the most writes to this member in the last minutes: users, or hosts for clients without a login."""
 
 from collections import deque
 from typing import Final, NamedTuple
 
-WRITERS_MAX: Final = 1_024  # in one window; then the smaller half is forgotten
+WRITERS_MAX: Final = 1_024  # When a window has this many writers, the half with the fewest bytes is forgotten.
 WINDOW_S: Final = 300
 UNCOUNTED_MAX: Final = 16_384
 
@@ -44,7 +44,7 @@ class Writers:
             self.count(*self.uncounted.popleft())
 
     def tick(self, now_s: float) -> None:
-        """`now_s`: monotonic time."""
+        """Count the pending writes, and start a new window when it is due. `now_s` is monotonic time."""
         self._count_all()
         if self._ticked_at is not None:
             self._current_s += now_s - self._ticked_at
