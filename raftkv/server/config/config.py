@@ -1,6 +1,6 @@
 """Reads and checks the configuration of one member.
 
-Flags override environment variables, these the file, this the defaults.
+Flags override environment variables, which override the file, which overrides the defaults.
 
 Every error is one line that names the setting, its source and the problem: `--heartbeat-ms (from RAFTKV_HEARTBEAT_MS):
 must be a positive integer, is "abc"`. The settings are listed in server/config/settings.py. This module must not import
@@ -72,14 +72,15 @@ class DaemonConfig:
     grpc_keepalive_ms_min: Milliseconds
     allow_insecure_peers: bool
     self_repair: bool
-    priority: int  # of becoming leader; the highest wins
+    priority: int  # The priority for becoming leader. The highest wins.
     limits: Limits
-    given_limits: frozenset[str] = field(default=frozenset(), compare=False)  # those that are not left to their default
+    # The names of the limits that were set explicitly.
+    given_limits: frozenset[str] = field(default=frozenset(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """A value as given, and its source: "" for a flag, else the variable or the file."""
+    """A raw value and its source. The source is "" for a flag, and otherwise names the variable or the file."""
 
     value: Any
     source: str
@@ -289,7 +290,8 @@ def _make_limits(values: Mapping[str, Any], given: Mapping[str, Any]) -> Limits:
         name.removeprefix(LIMITS_PREFIX): value for name, value in values.items() if name.startswith(LIMITS_PREFIX)
     }
     if LIMITS_PREFIX + "value_bytes_max" in given and LIMITS_PREFIX + "etcd_value_bytes_max" not in given:
-        chosen["etcd_value_bytes_max"] = chosen["value_bytes_max"]  # a limit that was set holds for all clients
+        # An explicit value limit applies to etcd clients, too.
+        chosen["etcd_value_bytes_max"] = chosen["value_bytes_max"]
     try:
         return Limits(**chosen)
     except AssertionError as error:

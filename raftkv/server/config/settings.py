@@ -35,9 +35,9 @@ class Setting:
 
     name: str
     read: Callable[[Any], Any]
-    default: Any  # None: required, or derived from other settings as `help` says
+    default: Any  # None if the setting is required, or is derived from others as `help` says.
     help: str
-    value_name: str = ""  # in --help, if it does not follow from `read`
+    value_name: str = ""  # The placeholder in --help, if it does not follow from `read`.
 
     @property
     def metavar(self) -> str:
@@ -237,7 +237,7 @@ _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_members: "N1=HOST:PORT,...",
     read_login: "NAME:PASSWORD",
     read_on_off: "on|off",
-    read_count: "MS",  # other counts are limits, which have no flags
+    read_count: "MS",  # All other counts are limits, which have no flags.
     read_heartbeat: "MS",
     read_rate: "SIZE",
     read_priority: "NUMBER",

@@ -1,6 +1,7 @@
 """Control groups (cgroups(7), v1 and v2): how much memory and CPU a container, a pod or a systemd unit may use.
 
-A limit can be that of an ancestor. A container sees its own group only: as the root of a namespace, or mounted alone.
+A limit can come from an ancestor group. A container sees only its own group, either as the root of a namespace or as a
+mount of its own.
 """
 
 import logging
@@ -20,14 +21,14 @@ THROTTLED_PERCENT_MAX: Final = 25
 
 _LIMIT_MAX: Final = 2**60  # v1 writes "no limit" as a number near 2^63
 _NO_SWAP: Final = re.compile(r"^SwapTotal: +0 kB$", re.MULTILINE)
-# Page cache, with the pages of the store and of the log, and caches of the kernel.
+# The kernel can reclaim the page cache, which includes the pages of the store and the log, and its own caches.
 _RECLAIMABLE: Final = ("inactive_file", "active_file", "slab_reclaimable")
 
 
 class GroupMemory(NamedTuple):
     """The smallest memory limit that holds for this process, in bytes.
 
-    `swap_bytes`: what it may swap out besides; 0 on a machine without swap, None without a limit.
+    `swap_bytes` is the swap that it may use in addition: 0 on a machine without swap, None without a limit.
     """
 
     limit_bytes: int
@@ -50,14 +51,14 @@ def folders_of(controller: str, read: Read = read_text) -> list[str]:
             folders.append(mount.point)
             for part in posixpath.relpath(group, mount.root).split("/"):
                 if part == "..":
-                    break  # only other groups are mounted there
+                    break  # This mount shows only other groups.
                 if part != ".":
                     folders.append(f"{folders[-1]}/{part}")
     return folders
 
 
 def read_memory(read: Read = read_text) -> GroupMemory | None:
-    """None: there is no limit."""
+    """The smallest memory limit of this process's group and its ancestors, or None if there is no limit."""
     found = []
     is_swapless = _NO_SWAP.search(read("/proc/meminfo") or "") is not None
     for folder in folders_of("memory", read):
@@ -76,10 +77,10 @@ def read_memory(read: Read = read_text) -> GroupMemory | None:
 
 
 def read_memory_used(folder: str, read: Read = read_text) -> int:
-    """Bytes that all processes of the group use, without what the kernel takes back when they need more."""
+    """The bytes that all processes of the group use, without the memory that the kernel can reclaim."""
     used_bytes = _number(read(f"{folder}/memory.current") or read(f"{folder}/memory.usage_in_bytes")) or 0
     counts = _counts(read(f"{folder}/memory.stat"))
-    # In v1 only the numbers that begin with total_ include the groups below, as the usage does.
+    # In v1, only the counters that begin with total_ include child groups, as the usage does.
     return used_bytes - sum(counts.get(f"total_{name}", counts.get(name, 0)) for name in _RECLAIMABLE)
 
 
@@ -89,7 +90,7 @@ def _number(text: str | None) -> int | None:
 
 
 def _counts(text: str | None) -> dict[str, int]:
-    """Lines of a name and a number."""
+    """Parse lines that each have a name and a number."""
     lines = (line.partition(" ") for line in (text or "").splitlines())
     return {name: int(number) for name, _, number in lines if number.isdigit()}
 
@@ -104,8 +105,8 @@ class CpuQuota:
         self._next_at = now()
         self._counts: dict[str, tuple[int, int]] = {}
         self._limiter = LogLimiter(now)
-        # Share of the latest periods (of 100 ms, by default) in which it was stopped. None: there is no quota, or none
-        # measured.
+        # The percentage of recent scheduler periods (100 ms by default) in which the process was throttled. None if
+        # there is no quota or no measurement yet.
         self.throttled_percent: int | None = None
 
     def tick(self) -> None:

@@ -1,4 +1,4 @@
-"""File descriptors: the limit is raised at the start, and clients leave a part of them to log, store and peers.
+"""File descriptors: the limit is raised at startup, and some are reserved for the log, the store and the peers.
 
 Without a descriptor the log could not begin its next segment. So the member refuses clients before that happens.
 """
@@ -12,7 +12,8 @@ from raftkv.common.limits import Limits
 
 log = logging.getLogger("raftkv")
 
-# Besides client connections: log segments, the store and its copies, snapshots, peers, listeners, refused clients.
+# The descriptors needed besides client connections: for log segments, the store and its copies, snapshots, peers,
+# listeners and refused clients.
 RESERVED: Final = 256
 
 

@@ -1,7 +1,7 @@
-"""Returns freed memory to the system after a crowd of clients or a large write, and every ten minutes.
+"""Returns freed memory to the system after many clients have left or a large write is done, and every ten minutes.
 
-glibc keeps what was freed between blocks that are still in use, for ever if nobody asks (malloc_trim). Other C
-libraries return it by themselves, or have no such call.
+glibc keeps freed memory that lies between blocks in use until malloc_trim is called. Other C libraries return it
+automatically, or have no such call.
 """
 
 import ctypes
@@ -12,10 +12,10 @@ from typing import Any, Callable, Final
 
 log = logging.getLogger("raftkv.memory")
 
-CONNECTION_BYTES: Final = 8 * 1024  # of an open client connection, measured
+CONNECTION_BYTES: Final = 8 * 1024  # The measured memory of one open client connection.
 FREED_BYTES_MIN: Final = 32 * 1024 * 1024
 INTERVAL_SECONDS: Final = 10.0
-INTERVAL_SECONDS_MAX: Final = 600.0  # steady writes leave gaps too, as old log entries are freed
+INTERVAL_SECONDS_MAX: Final = 600.0  # Steady writes also fragment the heap, as old log entries are freed.
 
 
 def find_trim() -> Callable[[int], Any] | None:
@@ -28,7 +28,11 @@ def find_trim() -> Callable[[int], Any] | None:
 
 
 class MemoryTrimmer:
-    """Decides when it is worth it. It takes milliseconds, in `thread`, and never while memory is still being freed."""
+    """Decides when to call malloc_trim.
+
+    The call takes milliseconds and runs in `thread`. Unless memory is short, it waits while memory is still being
+    freed.
+    """
 
     def __init__(self, now: Callable[[], float], trim: Callable[[int], Any] | None, thread: Executor) -> None:
         self._now = now
@@ -39,7 +43,10 @@ class MemoryTrimmer:
         self._due_at = now() + INTERVAL_SECONDS_MAX
 
     def tick(self, connections: int, overlay_bytes: int, *, is_short: bool = False) -> None:
-        """Called twice a second, with what is in use now. `is_short`: memory is short, so it is always worth it."""
+        """Call this twice a second with the current usage.
+
+        With `is_short`, memory is short and trimming always pays.
+        """
         used_bytes = connections * CONNECTION_BYTES + overlay_bytes
         self._peak_bytes = max(self._peak_bytes, used_bytes)
         is_quiet, self._last_bytes = used_bytes >= self._last_bytes, used_bytes

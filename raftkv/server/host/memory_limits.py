@@ -1,8 +1,8 @@
-"""The memory limit of the control group: buffers that fit it, and a shortage that is noticed before memory runs out.
+"""Sizes buffers to fit the memory limit of the control group, and detects a shortage before memory runs out.
 
-When it has run out, the kernel ends the process. So buffers get a share of what is there at the start, which stops
-bursts. What grows slowly, such as connections and leases, is watched: close to the limit the member refuses writes and
-new connections, and transfers its leadership.
+When memory runs out, the kernel kills the process. So each buffer is limited to a share of the memory that is free at
+startup, which guards against bursts. Slow growth, as from connections and leases, is monitored. Close to the limit, the
+member refuses writes and new connections, and transfers its leadership.
 """
 
 import os
@@ -21,7 +21,7 @@ CHECKS_PER_LIMIT: Final = 100
 def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
     """The limits with smaller buffers where these could fill the memory that is left at the start.
 
-    Each gets a share, because they are rarely full at the same time. A request and a message between members always
+    Each buffer gets its own share, because they are rarely all full at once. One request and one peer message always
     fit.
     """
 
@@ -54,7 +54,7 @@ def answer_bytes_max() -> int:
 
 
 class MemoryCheck:
-    """Notices that memory is short. `shortage` is the error for clients meanwhile."""
+    """Detects a memory shortage. While one lasts, `shortage` is the error for clients."""
 
     def __init__(
         self,
@@ -78,7 +78,8 @@ class MemoryCheck:
         limit_bytes = self._group.limit_bytes
         reserve_bytes = min(max(limit_bytes // 16, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX)
         if was_short:
-            reserve_bytes += reserve_bytes // 2  # or the shortage would begin and end with every check
+            # Without this hysteresis, a shortage could begin and end with every check.
+            reserve_bytes += reserve_bytes // 2
         left_bytes = max(0, limit_bytes - self._read_used(self._group.folder))
         if left_bytes < reserve_bytes:
             self.shortage = Overloaded(

@@ -31,11 +31,12 @@ log = logging.getLogger("raftkv.preflight")
 _ADDRESS_SPACE_RESERVED_BYTES: Final = 2 * GIB
 _DISK_FREE_BYTES_MIN: Final = 2 * GIB
 _MEMORY_BYTES_MIN: Final = 512 * MIB
-_GROUP_BYTES_MIN: Final = 64 * MIB  # with less, memory would always be short
-_START_BYTES: Final = 36 * MIB  # at a start, besides what is read from the log
-_STACKS_BYTES: Final = 80 * MIB  # of the threads; ulimit -d counts them in full, although hardly any of it is used
-_PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # less is not even enough to start
-# Of a member: log, commits, snapshots (two, and one of LMDB), logins, four for name lookups. The rest is spare.
+_GROUP_BYTES_MIN: Final = 64 * MIB  # With less, memory would always be short.
+_START_BYTES: Final = 36 * MIB  # The memory needed at startup, besides what is read from the log.
+_STACKS_BYTES: Final = 80 * MIB  # The thread stacks. ulimit -d counts them in full, although they are hardly used.
+_PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # With less, the member cannot even start.
+# A member has threads for the log, commits, snapshots (two, and one in LMDB) and logins, and four for name lookups. The
+# rest is spare.
 THREADS: Final = 12
 _FSYNC_MS_MAX: Final = 10.0
 _FSYNC_WRITES: Final = 9
@@ -81,7 +82,7 @@ class Facts:
     swap_bytes: int | None
     private_bytes: int | None = None
     startable_threads: int = THREADS
-    log_bytes: int = 0  # files of the log: a start reads them into memory
+    log_bytes: int = 0  # The size of the log's files, which are read into memory at startup.
 
 
 def run_preflight(data_path: str | os.PathLike[str], limits: Limits, facts: Facts | None = None) -> list[Finding]:
@@ -248,7 +249,7 @@ def measure(data_path: str | os.PathLike[str], limits: Limits) -> Facts:
 
 
 def measure_log(path: Path) -> int:
-    """Bytes of the log's files in this data directory. The member may run, and delete some meanwhile."""
+    """The size of the log's files in this data directory. A running member may delete some of them meanwhile."""
     size_bytes = 0
     for segment in path.glob("wal/*.wal"):
         with contextlib.suppress(FileNotFoundError):

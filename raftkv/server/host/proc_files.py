@@ -8,21 +8,21 @@ _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 
 
 def read_text(path: str) -> str | None:
-    """None if the file does not exist or cannot be read."""
+    """The content of a file, or None if it does not exist or cannot be read."""
     try:
         with open(path, "rb", buffering=0) as file:
-            return os.fsdecode(file.read())  # the names of mount points can have any bytes
+            return os.fsdecode(file.read())  # The names of mount points can contain any bytes.
     except OSError:
         return None
 
 
 class Mount(NamedTuple):
-    """A mounted file system. `root`: which of its directories is visible at `point`."""
+    """A mounted file system. `root` is the directory of that file system that is visible at `point`."""
 
     root: str
     point: str
     type: str
-    options: tuple[str, ...]  # of the file system
+    options: tuple[str, ...]  # The options of the file system, not those of the mount.
 
 
 def mounts_in(mountinfo: str) -> Iterator[Mount]:

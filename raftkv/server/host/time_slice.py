@@ -1,11 +1,11 @@
 """Asks the kernel for a short time slice, so that a member runs soon after it wakes up on a busy machine.
 
-A write wakes each member several times. While other programs use all processors, each time it would wait until one of
-them has used up its own slice, which is some milliseconds. A thread with a shorter slice may interrupt it (Linux 6.12
-and later; earlier kernels ignore the request). The share of the processors that a member gets stays the same.
+A write wakes each member several times. On busy CPUs, each wake-up would wait some milliseconds for another program's
+slice to end. A thread with a shorter slice may preempt that program (Linux 6.12 and later; earlier kernels ignore the
+request). The member's share of CPU time stays the same.
 
-There is no setting for it, because it takes no time from other programs. Under another scheduling policy it is not
-requested (`chrt --batch 0 raftkv serve ...`, CPUSchedulingPolicy=batch).
+There is no setting for this, because it takes no time from other programs. The slice is not requested under another
+scheduling policy (`chrt --batch 0 raftkv serve ...`, CPUSchedulingPolicy=batch).
 """
 
 import ctypes
@@ -14,17 +14,17 @@ import platform
 import struct
 from typing import Final
 
-TIME_SLICE_NS: Final = 200_000  # the kernel accepts 100 us and more
+TIME_SLICE_NS: Final = 200_000  # The kernel accepts 100 us and more.
 
 _SYSTEM_CALLS: Final = {"x86_64": (314, 315), "aarch64": (274, 275)}  # sched_setattr, sched_getattr
-# size, policy, flags, nice, priority; then runtime (the slice), deadline and period in ns
+# The fields are size, policy, flags, nice and priority, then runtime (the slice), deadline and period in ns.
 _ATTRIBUTES: Final = struct.Struct("=IIQiIQQQ")
 
 
 def shorten_time_slice() -> bool:
-    """For this thread, and those that it starts later.
+    """Shorten the time slice of this thread and of the threads that it starts later.
 
-    False if the kernel or the scheduling policy does not allow it.
+    Returns False if the kernel or the scheduling policy does not allow it.
     """
     numbers = _SYSTEM_CALLS.get(platform.machine())
     if numbers is None or os.sched_getscheduler(0) != os.SCHED_OTHER:

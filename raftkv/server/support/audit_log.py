@@ -19,7 +19,7 @@ LOGIN: Final = "login"
 TEXT_LETTERS_MAX: Final = 256
 DETAIL_LETTERS_MAX: Final = 2048
 PERIOD_S: Final = 60.0
-REFUSALS_MAX: Final = 100  # listed in a period
+REFUSALS_MAX: Final = 100  # The most refusals that are listed in one period.
 REFUSALS_PER_SOURCE_MAX: Final = 20
 SOURCES_COUNTED_MAX: Final = 1024
 SOURCES_NAMED_MAX: Final = 10
@@ -27,7 +27,7 @@ SOURCES_NAMED_MAX: Final = 10
 Detail: TypeAlias = str | dict[str, Any]
 
 log = logging.getLogger("raftkv.audit")
-log.setLevel(logging.INFO)  # whatever the level of the other loggers is
+log.setLevel(logging.INFO)  # Audit lines are written regardless of the level of the other loggers.
 
 
 def record(

@@ -4,5 +4,5 @@ __all__ = ["adler32", "crc32"]
 
 try:
     from zlib_ng.zlib_ng import adler32, crc32
-except ImportError:  # raftkv was upgraded without its extra `server`; the results are the same
+except ImportError:  # raftkv was upgraded without the extra `server`. zlib gives the same results.
     from zlib import adler32, crc32

@@ -1,8 +1,8 @@
-"""Finds the one flipped bit behind a wrong CRC-32: the difference between the two checksums names it.
+"""Finds a single flipped bit from the difference between the expected and the actual CRC-32.
 
 CRC-32 is linear: a flipped bit changes the checksum by a value that depends only on its distance from the end. So the
-difference is followed backwards through the data until it is the value of a single bit. Other damage looks like a
-flipped bit, too, once in 2**32 for each bit of the data.
+difference is traced backwards through the data until it equals the value of a single bit. Other damage is mistaken for
+a flipped bit with a probability of 2**-32 per bit of the data.
 """
 
 from typing import Final
@@ -27,7 +27,7 @@ _BIT_OF: Final = {_TABLE[1 << bit]: bit for bit in range(8)}
 
 
 def find(difference: int, size_bytes: int) -> int | None:
-    """The bit whose flip changes the checksum of so many bytes by `difference`; None if no single one does."""
+    """The bit whose flip changes the checksum of `size_bytes` bytes by `difference`, or None if there is none."""
     for position in range(size_bytes - 1, -1, -1):
         bit = _BIT_OF.get(difference)
         if bit is not None:

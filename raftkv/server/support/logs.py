@@ -16,7 +16,7 @@ from raftkv.common.queued_output import QueuedOutput
 from raftkv.server.support.audit_log import REFUSED
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-CYCLE: Final = ("info", "debug", "error", "warning")  # the first signal switches from the default to debug
+CYCLE: Final = ("info", "debug", "error", "warning")  # The first signal switches from the default level to debug.
 
 log = logging.getLogger("raftkv.logs")
 

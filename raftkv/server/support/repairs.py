@@ -1,4 +1,4 @@
-"""What an operator can do about a member whose data or disk is damaged, for the end of error messages."""
+"""Advice for the operator of a member whose data or disk is damaged. It is appended to error messages."""
 
 import errno
 import os
@@ -15,9 +15,9 @@ DISK_FULL: Final = "the disk is full: free space on it"
 
 
 def with_repair(error: Exception) -> str:
-    """The text of an error of the disk, with the repair if one is known.
+    """The text of a disk error, followed by repair advice if there is any.
 
-    LMDB gives the errors of the system only as text.
+    The error is recognized by its text, because LMDB reports system errors only as text.
     """
     text = str(error)
     if os.strerror(errno.EROFS) in text:
