@@ -1,8 +1,8 @@
-"""Keeps this member ready to list the long ranges that clients have listed at other members, as the jobs of a queue.
+"""Warms this member's indexes for long ranges that clients list on other members, such as the jobs of a queue.
 
-A member reads a whole range when it is first asked for its order of creation or its count (store/mvcc/creation_order.py
-and key_counts.py). That takes seconds for a million keys. So the members ask each other which long ranges they keep in
-order, and read those before a client asks. A new leader, or a member that was restarted, then answers at once.
+A member scans a whole range when it is first asked for its count or its creation order (store/mvcc/creation_order.py
+and key_counts.py). That takes seconds for a million keys. So the members ask each other which long ranges they have
+indexed, and scan those before a client asks. A new leader, or a restarted member, then answers at once.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ INTERVAL_S: Final = 10.0
 
 
 class LongRanges:
-    """`ask_others` returns the long ranges of the other members."""
+    """Scans the long ranges that `ask_others` reports from the other members."""
 
     def __init__(self, api: LocalApi, ask_others: Callable[[], Awaitable[Sequence[KeptRange]]]) -> None:
         self._api = api
@@ -54,7 +54,7 @@ class LongRanges:
             self._task, self._next_at = None, asyncio.get_running_loop().time() + INTERVAL_S
 
     async def _read(self, wanted: KeptRange) -> None:
-        """Ask as a client does. Such reads take turns with all other work, and a repeated one continues."""
+        """Read the range as a client would. Such reads interleave with other work, and a retry resumes the scan."""
         start, end = wanted.start, wanted.end or b"\0"
         count = builders.range_(start, end)
         count[1] |= SERIALIZABLE | COUNT_ONLY
@@ -66,7 +66,7 @@ class LongRanges:
 
 
 def _should_add(wanted: KeptRange, kept: Sequence[KeptRange]) -> bool:
-    """Whether the range is missing and displaces no other. Otherwise members would replace their ranges for ever."""
+    """Whether the range is missing and would evict no other. With evictions, members would swap ranges forever."""
     sizes = [wanted.keys]
     for own in kept:
         if (own.start, own.end) == (wanted.start, wanted.end):

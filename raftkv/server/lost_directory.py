@@ -3,8 +3,8 @@
 It stops serving, but its process does not end. Its open store may be the last copy of the data, and a supervisor would
 start it again on an empty directory. So it saves the store as a backup file, and then waits for an operator.
 
-The file goes to the path of the data directory, the one place that is known to be writable and large enough. There it
-also keeps the next start from taking the directory for a new one (storage/foreign_content.py).
+The file is written to the path of the data directory, the one place known to be writable and large enough. There it
+also keeps the next start from mistaking the directory for a new one (storage/foreign_content.py).
 """
 
 import asyncio
@@ -27,17 +27,16 @@ from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET
 
 log = logging.getLogger("raftkv.directory")
 
-PAUSE_SECONDS: Final = (
-    1.0  # before the first attempt, so that the `rm -r` that is still running does not delete the file
-)
+# The pause before the first save, so that an `rm -r` that is still running does not delete the file.
+PAUSE_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.01
 
 
 async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
-    """Save what can be saved, and say so on the client port until `stopped` is resolved.
+    """Save the store if possible, and report the outcome on the client port until `stopped` is resolved.
 
-    The member has stopped serving.
+    The member must have stopped serving.
     """
     lost = f"{DIRECTORY_LOST}: {member.directory_watch.loss}"
     standby = Standby(member.config, member.tls.get("client"), f"{lost}. It is saving its data")
@@ -45,7 +44,7 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
         try:
             await ports.enter_async_context(standby)
         except ConfigError as error:
-            log.error("%s", error.message)  # the data has to be saved all the same
+            log.error("%s", error.message)  # The data must be saved even without the client port.
         await asyncio.sleep(PAUSE_SECONDS)
         said, saved = "", None
         while True:
@@ -65,8 +64,8 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
 async def _try_to_save(member: Member) -> tuple[str, Path | None]:
     """Returns the outcome for the operator, and the file if one was saved."""
     if member.directory_watch.is_moved:
-        # A new directory at the old path would be in the way. If the moved one is deleted later, the data is saved
-        # then.
+        # A new directory at the old path would obstruct moving the directory back. If the moved directory is deleted
+        # later, the data is saved then.
         return f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member", None
     storage = member.storage
     if not storage.store.cluster_id or member.raft.lacks_store or storage.is_replacing:
@@ -88,7 +87,7 @@ async def _commit(member: Member) -> None:
     while store.is_applying:
         index = store.applied_index + 1
         store.apply_step(member.raft.held_entries(index, index, 1)[0])
-    # The log need not have these entries: they are committed in the cluster.
+    # These entries need not be durable in the local log first, because they are committed in the cluster.
     while store.durable_applied_index < store.applied_index and (job := store.start_commit()) is not None:
         try:
             await loop.run_in_executor(storage.commit_thread, job.run)

@@ -54,11 +54,11 @@ log = logging.getLogger("raftkv")
 SWITCH_INTERVAL_SECONDS = 0.0005
 GC_THRESHOLDS = (50_000, 20, 100)
 FULL_DISK_RETRY_SECONDS = 1.0
-# A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by
-# themselves.
+# Closing a terminal sends SIGHUP, so it stops a member that runs in one. For a daemon, SIGHUP means "reload". Members
+# reload their files automatically and ignore it.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
-# For the transfer of leadership and requests in progress.
-# A shutdown may take 5 s: closing and syncing use the rest.
+# The time for transferring leadership and finishing requests. A shutdown may take 5 s; closing and syncing use the
+# rest.
 SHUTDOWN_SECONDS = 4.0
 
 
@@ -69,7 +69,8 @@ def run(config: DaemonConfig) -> int:
     """
     if signal.SIGHUP not in STOP_SIGNALS:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    faulthandler.enable(2)  # LMDB ends the process at some damaged pages: then stderr shows that it was in a read
+    # LMDB crashes the process on some damaged pages. The traceback on stderr then shows that a read was the cause.
+    faulthandler.enable(2)
     queue_output()
     before = {number: _exit_at(number) for number in STOP_SIGNALS}
     set_up_logging(level=config.log_level, format=config.log_format, member_name=config.name)
@@ -111,9 +112,9 @@ def run(config: DaemonConfig) -> int:
 
 
 def _exit_at(number: signal.Signals) -> Any:
-    """Exit at once at this signal, and return the handler that was set.
+    """Make this signal exit the process at once, and return the previous handler.
 
-    Until the member runs there is nothing to hand over, and nothing that the next start does not repair.
+    Before the member runs, it has no leadership to transfer, and the next start repairs any unfinished work.
     """
     return signal.signal(number, lambda *_: _exit(0))
 
@@ -130,9 +131,9 @@ def _finish_log() -> None:
 
 
 def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory) -> None:
-    """If the error is about damaged data that this member can replace, start it again. Otherwise return.
+    """Restart the member if the error is about damaged data that it can replace. Otherwise return.
 
-    A new program in this process, because the state in memory may be damaged, too. For a supervisor nothing has ended.
+    The restart uses exec, because the state in memory may be damaged, too. A supervisor sees no exit.
     """
     if isinstance(error, Corruption | Diverged) and repair(error, directory, allowed=config.self_repair):
         _finish_log()
@@ -143,9 +144,10 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
     """Run the member until the process exits here. Raises RaftKVError if it cannot start."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR2, cycle_level)
-    # Threads release the interpreter lock after this time; by default, the event loop would wait 5 ms for it.
+    # Other threads release the GIL after this time. By default, the event loop would wait 5 ms for it.
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
-    # The first lookup starts the threads of libuv, which ends the process if it cannot start them later.
+    # The first name lookup starts libuv's threads. It is done now, because libuv aborts the process if it cannot start
+    # them later.
     await loop.getaddrinfo("127.0.0.1", 0, flags=socket.AI_NUMERICHOST)
     while True:
         membership = await prepare_membership(config, directory)
@@ -155,7 +157,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
                 "run `raftkv member add %s %s` and start it with --join; otherwise stop it for good and delete %s",
                 *(config.name, config.name, config.advertise_peer, directory.path),
             )
-            notify("READY=1")  # without it, systemd takes this end for a failure
+            notify("READY=1")  # Without this, systemd treats the exit as a failure.
             _close_and_exit(directory)
         if membership is NoMembership.HAS_TO_JOIN:
             membership = await _join(config, directory)
@@ -170,7 +172,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         ends.append(member.second_cluster)
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        # A file that is gone causes all kinds of errors, and no repair must take them for damage.
+        # A deleted file causes all kinds of errors. Self-repair must not mistake them for damage.
         if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was
             # acknowledged.
@@ -189,7 +191,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             await hold_data(member, stopped)
             _exit(1)
         if member.second_cluster.done() and not stopped.done():
-            # Not an exit: after a restart by its supervisor, it would serve as soon as the other cluster is down.
+            # The process does not exit. A supervisor would restart it, and it would then serve as soon as the other
+            # cluster is down.
             log.error("%s", member.second_cluster.result())
             async with Standby(config, member.tls.get("client"), member.second_cluster.result()):
                 await stopped
@@ -204,20 +207,20 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
 
 
 def _close_and_exit(directory: DataDirectory) -> NoReturn:
-    """Everything else is closed and on disk. Closing the loop could wait 10 s for a running name lookup."""
+    """Exit once everything else is closed and durable. Closing the loop could wait 10 s for a running name lookup."""
     directory.close()
     _exit(0)
 
 
 async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
-    """Have this member added to the cluster. Meanwhile its ports say why it waits. Raises RaftKVError."""
+    """Join the cluster. Until that succeeds, the member's ports report why it is waiting. Raises RaftKVError."""
     async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
         return await join(config, directory.path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
 
 
 async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:
     """Open the member. If it has data, wait for space on a disk that is too full to open it."""
-    # Seeded by the system, because members whose election timeouts are the same would split their votes.
+    # The seed comes from the system, because members with the same election timeouts would split the vote.
     source = random.Random(secrets.randbits(128))
     said, store_damage = "", take_store_damage()
     while True:
@@ -240,7 +243,10 @@ def _tune_garbage_collection() -> None:
 
 
 def _on_stop_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":
-    """Resolved by SIGTERM or SIGINT. A second signal exits at once, except SIGHUP: a closed terminal causes two."""
+    """A future that a stop signal resolves.
+
+    A second signal exits at once, unless it is SIGHUP, which a closing terminal sends twice.
+    """
     stopped: asyncio.Future[None] = loop.create_future()
 
     def on_signal(name: str) -> None:

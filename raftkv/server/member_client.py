@@ -1,6 +1,6 @@
-"""The engine by which a member itself carries out the verbs of the asyncio client, in the name of one user.
+"""An engine that runs the asyncio client's methods inside a member, on behalf of one user.
 
-So the console and the upkeep use the recipes, and every access rule, as they are.
+With it, the console and the job upkeep use the client's recipes unchanged, and all access rules apply.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ class _GroupWaiter(AnswerWaiter):
 
 
 class MemberClient(AsyncVerbs):
-    """The verbs on a MemberEngine, which describes the arguments."""
+    """The asyncio client's methods on a MemberEngine. See that class for the arguments."""
 
     def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
         engine = MemberEngine(api, caller, reads_here=reads_here)
@@ -46,11 +46,12 @@ def _refuse(*_: object) -> NoReturn:
 class MemberEngine:
     """An AsyncEngine (client/engine.py) for single commands.
 
-    `reads_here`: reads are answered from the state that is applied here, without asking the leader.
+    With `reads_here`, reads are answered from this member's applied state, without asking the leader.
     """
 
     def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
-        login = (caller.user, "") if caller.user else None  # for the history of jobs; nothing logs in with it
+        # The user name is for the history of jobs. Nothing logs in with it.
+        login = (caller.user, "") if caller.user else None
         self.options: Final = Options(timeout_s=TIMEOUT_S, session=False, login=login)
         self._api = api
         self._caller = caller
@@ -69,24 +70,24 @@ class MemberEngine:
         return self._execute
 
     def check_loop(self) -> None:
-        """The member has one event loop."""
+        """There is nothing to check, because the member has only one event loop."""
 
     async def close(self, idle_leases: Sequence[int]) -> None:
-        """It holds nothing."""
+        """There is nothing to close."""
 
     async def _execute(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         if command[0] == MEMBERS:
             return [OK, self._api.view.members()]
         if self._reads_here and command[0] in READS:
             command[1] |= SERIALIZABLE
-            await asyncio.sleep(0)  # such a read is answered at once, and a page may need hundreds of them
+            await asyncio.sleep(0)  # Such a read never yields by itself, and a console page may need hundreds of them.
         if command[0] == LEASE_TTL and not self._api.view.knows_leader:
             return self._lease_without_leader(command)
         timeout_ms: Milliseconds = round(1000 * (TIMEOUT_S if timeout_s is None else timeout_s))
         return await self._api.execute(command, self._caller, max(1, timeout_ms))
 
     async def lease_infos(self, leases: Iterable[int]) -> dict[int, LeaseInfo]:
-        """Those of the leases that exist, with one request to the leader. Raises RaftKVError."""
+        """Look up the leases with one request to the leader, and return those that exist. Raises RaftKVError."""
         commands = [requests.lease_ttl(lease, False) for lease in dict.fromkeys(leases)]
         if not commands:
             return {}
@@ -103,7 +104,7 @@ class MemberEngine:
         }
 
     def _lease_without_leader(self, command: Command) -> Answer:
-        """No lease expires without a leader: each one has at least the time that the next leader grants it."""
+        """Answer LEASE_TTL locally. Leases do not expire without a leader, so each has at least its replicated time."""
         self._api.service.access.check(command, *self._caller)
         lease = self._api.view.leases.get(command[2])
         if lease is None:

@@ -39,13 +39,14 @@ from raftkv.server.storage.member_file import Membership
 from raftkv.server.upkeep import JobUpkeep
 from raftkv.wire.settings import LimitsInForce
 
-if TYPE_CHECKING:  # it needs protobuf, which may be missing
+if TYPE_CHECKING:  # The import needs protobuf, which may be missing.
     from raftkv.server.protocols.etcd.server import EtcdServer
 
 log = logging.getLogger("raftkv")
 
-REQUEST_TIMEOUT_MS: Final = 5_000  # plus two election timeouts, as in etcd
-LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3  # then streams that require a leader end, as in etcd
+REQUEST_TIMEOUT_MS: Final = 5_000  # Two election timeouts are added to this, as in etcd.
+# After this many election timeouts without a leader, streams that require one are ended, as in etcd.
+LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3
 
 
 class Server:
@@ -62,7 +63,7 @@ class Server:
     ) -> None:
         """Open log and store, and build all parts. Raises RaftKVError; the caller may try again after NoSpace.
 
-        `store_damage`: why the member starts without its store, if it does (storage/self_repair.py).
+        If `store_damage` is not empty, it says why the member starts without its store (storage/self_repair.py).
         """
         loop = asyncio.get_running_loop()
         member = Member(config, membership, directory, loop=loop, draw_ticks=draw_ticks, store_damage=store_damage)
@@ -184,8 +185,9 @@ class Server:
             budget=buffers.budget,
         )
         port.shortage = answer_budget.shortage
-        # As in etcd, gRPC clients cannot connect to a new member until it has the data, so they use the others or wait.
-        # Otherwise its writes would fail: Go's client repeats a write only if it has found no connection to send it on.
+        # As in etcd, gRPC clients cannot connect to a new member until it has the data, so they use other members or
+        # wait. Otherwise their writes would fail, because etcd's Go client retries a write only if it found no
+        # connection for it.
         serve_grpc = port.factories[HTTP2]
         port.factories[HTTP2] = lambda: Refusal(b"") if api.service.no_store is NoStore.JOINING else serve_grpc()
         return port
@@ -210,7 +212,7 @@ class Server:
         )
 
     def _log_limit_conflicts(self) -> None:
-        """At the start and after each change. Until the member is ready, its store may have outdated limits."""
+        """Log conflicting limits at startup and after each change. Before the member is ready, they may be outdated."""
         in_force = self.member.service.limits_in_force
         if in_force is self._compared_limits or not self.view.readiness()[0]:
             return
@@ -220,7 +222,7 @@ class Server:
 
 
 def build_etcd_server(api: LocalApi, answer_budget: AnswerBudget) -> "EtcdServer | None":
-    """What the handlers of the etcd API call; None if a package of raftkv[server] is missing."""
+    """The server object behind the etcd API handlers, or None if a package of raftkv[server] is missing."""
     try:
         import hpack  # noqa: F401 - gRPC needs it
 

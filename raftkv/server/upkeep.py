@@ -1,17 +1,11 @@
-"""The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
+"""The leader handles lost workers, time limits and delays of jobs and queues, because all workers may be busy.
 
-Each claim of a job, each time limit and each delay or bucket of delays is a key on a lease
-(client/recipes/jobs/storage/keys.py). So the leader's clock decides, and the end of a lease tells what to look at.
-Nothing is read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that
-workers use, too (client/recipes/jobs/upkeep/settling.py). Work for a whole queue is done in steps, which take turns
-with all other work. The exception is a queue with `cron` jobs: it has a timer of a few minutes, and the leader's wall
-clock decides. That timer stands still while the leader does, so the leader checks those queues after a stall.
+Each claim, time limit, delay or bucket of delays is a key on a lease (client/recipes/jobs/storage/keys.py). So the
+leader's clock decides, the end of a lease shows what to check, and nothing is polled. The rules are the same code as in
+workers (client/recipes/jobs/upkeep/settling.py). Work for a whole queue runs in steps between all other work.
 
-Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
-prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
-
-Followers remember such keys for a while, because a leader may fail before it has looked. A new leader also looks once
-at each queue that has such keys now. That finds what an older version has left over.
+Keys of other programs can have the same names, and the member acts with all permissions. So it changes only keys that
+it has decoded, below a prefix that is known to be a queue (client/recipes/queue_mark.py).
 """
 
 import asyncio
@@ -37,31 +31,31 @@ logger = logging.getLogger("raftkv.daemon.upkeep")
 
 REMEMBERED_S: Final = 60.0
 KEYS_MAX: Final = 100_000
-RETRY_S: Final = 1.0  # after an error, as when the leader is overloaded
+RETRY_S: Final = 1.0  # The pause after an error, for example on an overloaded leader.
 CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
-"""If more jobs of a queue are removed together, the upkeep goes through its waiting jobs instead of through these."""
+"""If more jobs of a queue are removed at once, the upkeep scans its waiting jobs instead of the removed ones."""
 DAMAGED_RETRY_S: Final = 60.0
 STALL_S: Final = 2.0
-"""A longer time between two ticks is a stall."""
-# Between the steps of a new leader's first look, which is less urgent than the requests of clients.
+"""A gap between two ticks that is longer than this counts as a stall."""
+# The pause between the steps of a new leader's first scan, which is less urgent than client requests.
 PAUSE_S: Final = 0.01
 
-# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself, or a bucket of delays.
-# Other keys may look the same.
+# Matches the claim of a job or an item, a job's time limit, progress limit or delay, the job's own key, and a bucket of
+# delays. Unrelated keys may match, too.
 _KEY: Final = re.compile(rb".+/(?:(?:c/[^/]+|[tpdj])/|e/raftkv[-.])[^/]+", re.DOTALL)
-# Behind the prefix of a queue, these stand for a step through its index of delays, and through its waiting jobs.
+# Appended to a queue's prefix, these pseudo-keys stand for one step through its index of delays or its waiting jobs.
 _DELAYS: Final = b"e/"
 _WAITING: Final = b"w/"
 _CRON: Final = b"raftkv.cron/"
-"""As those, for a check of its jobs with `cron`."""
+"""The pseudo-key for a check of a queue's `cron` jobs."""
 _CRON_KEY: Final = re.compile(rb"(.+/)raftkv\.cron/(?:timer|clock|beacon|new/[^/]+)", re.DOTALL)
 _PERMANENT_ERRORS: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
 class Lost(NamedTuple):
-    """A key that has ended with its lease. `owner` is the user of the lease or, without one, the key's queue."""
+    """A key that was deleted with its lease. `owner` is the user of the lease or, without one, the key's queue."""
 
     key: bytes
     owner: str | bytes
@@ -71,7 +65,7 @@ class Lost(NamedTuple):
 
 
 class LostKeys:
-    """The keys to look at. Their owners take turns, so that one with many keys does not delay the others."""
+    """The lost keys to check. Their owners take turns, so that one with many keys does not delay the others."""
 
     def __init__(self) -> None:
         self._by_owner: OrderedDict[str | bytes, OrderedDict[bytes, Lost]] = OrderedDict()
@@ -81,12 +75,13 @@ class LostKeys:
         return self._count
 
     def add(self, lost: Lost) -> None:
-        """Above KEYS_MAX, an owner with at least half of an equal share loses its oldest key."""
+        """Add a key. Above KEYS_MAX keys, an owner with more than half of an equal share drops its oldest key."""
         keys = self._by_owner.setdefault(lost.owner, OrderedDict())
         self._count += keys.pop(lost.key, None) is None
         keys[lost.key] = lost
         if self._count > KEYS_MAX and len(keys) > KEYS_MAX // (2 * len(self._by_owner)):
-            is_only_key = len(keys) == 1  # there are very many owners
+            # This happens only with very many owners. The next owner in turn then drops a key.
+            is_only_key = len(keys) == 1
             self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
 
     def __contains__(self, lost: Lost) -> bool:
@@ -118,24 +113,32 @@ class LostKeys:
 
 
 class JobUpkeep:
-    """The upkeep by one member."""
+    """The job upkeep of one member.
+
+    Followers remember lost keys for a while, because the leader may fail before it has handled them. A new leader also
+    scans each queue that has leased keys once, which finds what an older version has left unhandled.
+
+    A queue with `cron` jobs is the only periodic work. It has a timer of a few minutes, and the leader's wall clock
+    decides what is due. The timer stops while the leader is stalled, so the leader checks those queues after a stall.
+    """
 
     def __init__(self, api: "LocalApi", is_leading: Callable[[], bool]) -> None:
         self._api = api
         self._is_leading = is_leading
         self._lost = LostKeys()
-        self._due: dict[bytes, float] = {}  # when the next job in the index of delays is due, by the queue's prefix
-        self._cron_queues: set[bytes] = set()  # the prefixes of those with a timer, since this member leads
+        self._due: dict[bytes, float] = {}  # Maps a queue's prefix to the time at which its next delayed job is due.
+        # The prefixes of the queues whose cron timer was seen since this member became leader.
+        self._cron_queues: set[bytes] = set()
         self._ticked_at = 0.0
         self._forget_at = 0.0
         self._next_tick: asyncio.Handle | None = None
-        self._has_looked = False  # at all queues, since this member leads
+        self._has_looked = False  # True once all queues were scanned since this member became leader.
         self._retry_at = 0.0
         self._task: asyncio.Task[None] | None = None
         self._client: MemberClient | None = None
 
     def tick(self) -> None:
-        """Take the keys that were lost. The leader begins to look at them. Call it several times a second."""
+        """Collect the lost keys and, on the leader, start handling them. Call this several times a second."""
         loop = asyncio.get_running_loop()
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
@@ -155,13 +158,13 @@ class JobUpkeep:
         self.tick()
 
     def _note(self, lost_keys: Iterable[tuple[bytes, str]], now: float) -> None:
-        """Note what has to be looked at: these keys, each with the user of its lease, and the delays that are due."""
+        """Queue the work for these lost keys and for the delays that are due. Each key comes with its lease's user."""
         removed: dict[bytes, list[Lost]] = {}
         for key, user in lost_keys:
             self._note_cron(key, now)
             if not _KEY.fullmatch(key):
                 continue
-            *others, (prefix, _) = jobs_of(key)  # a key that can be a claim has two readings
+            *others, (prefix, _) = jobs_of(key)  # A key that looks like a claim may parse in two ways.
             table = key[len(prefix) : len(prefix) + 2]
             lost = Lost(key, user or (others[0][0] if others else prefix), now)
             if table == _DELAYS:
@@ -182,7 +185,10 @@ class JobUpkeep:
             self._lost.add(Lost(found[1] + _CRON, found[1], now))
 
     def _note_stall(self, now: float) -> None:
-        """It uses the wall clock, because the monotonic one does not count the time of a suspended machine."""
+        """Check the cron queues after a stall.
+
+        This uses the wall clock, as the monotonic one stops during a suspend.
+        """
         before, self._ticked_at = self._ticked_at, time.time()
         if self._ticked_at - before > STALL_S:
             for prefix in self._cron_queues:
@@ -195,7 +201,7 @@ class JobUpkeep:
         return asyncio.get_running_loop().time()
 
     def stop(self) -> None:
-        """This member does not lead any more, or ends."""
+        """Cancel the upkeep, because this member no longer leads or is shutting down."""
         self._has_looked = False
         self._cron_queues.clear()
         if self._task is not None:
@@ -229,11 +235,12 @@ class JobUpkeep:
         finally:
             self._task = None
             if first_look is not None and not first_look.cancel() and not first_look.cancelled():
-                first_look.exception()  # it is tried again, so asyncio need not report it
+                # This marks the error as retrieved. The scan is retried, so asyncio need not report it.
+                first_look.exception()
 
     async def _reconcile_next(self) -> bool:
-        """Do what has to be done because the next key was lost. False: it is tried again later."""
-        lost = self._lost.take()  # it can be lost again meanwhile
+        """Handle the next lost key. Returns False if that failed and is retried later."""
+        lost = self._lost.take()  # The key is taken first, because it may be lost again while it is handled.
         key = lost.key
         try:
             if key.endswith(b"/"):
@@ -244,7 +251,7 @@ class JobUpkeep:
                 with _logging_lasting_errors(key):
                     await self._look_in(prefix, name, key)
         except asyncio.CancelledError:
-            self._lost.add(lost)  # for the next leader, which may be this member
+            self._lost.add(lost)  # The key is kept in case this member leads again.
             raise
         except RaftKVError:
             self._lost.add(lost)
@@ -259,17 +266,19 @@ class JobUpkeep:
             self._cron_queues.discard(prefix)
             return
         if table == _CRON:
-            self._cron_queues.add(prefix)  # first, because the stall can come during the check
+            self._cron_queues.add(prefix)  # The queue is added before the check, because a stall can happen during it.
             await upkeep.check_cron_as_leader(self._pause)
             if not await self._api.view.has_key(prefix + _CRON + b"beacon"):
                 self._cron_queues.discard(prefix)
             return
         if table == _WAITING:
             cursor = await upkeep.check_dependencies(lost.cursor)
-            if cursor and lost not in self._lost:  # otherwise more jobs were removed, and it begins again
+            # If the pseudo-key is queued already, more jobs were removed, and the scan restarts.
+            if cursor and lost not in self._lost:
                 self._lost.add(lost._replace(cursor=cursor))
             return
-        self._due[prefix] = self._now() + DAMAGED_RETRY_S  # in case of a lasting error
+        # This retry time stays if the next call raises a permanent error.
+        self._due[prefix] = self._now() + DAMAGED_RETRY_S
         wait_s = (await upkeep.queue_indexed()).wait_s
         self._due.pop(prefix, None)
         if not wait_s:
@@ -278,7 +287,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """As `_reconcile_next`, for one queue and one job that the key may belong to."""
+        """Handle a lost key for one queue and one job that it may belong to."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
@@ -294,8 +303,8 @@ class JobUpkeep:
             await upkeep.announce(item)
 
     async def _reconcile_queues(self) -> None:
-        """Look at everything in the queues that have workers, time limits or delays now."""
-        found: dict[bytes, bytes] = {}  # the id of one job by the prefix
+        """Scan all queues that currently have workers, time limits or delays."""
+        found: dict[bytes, bytes] = {}  # Maps each queue's prefix to the id of one of its jobs.
         leases = self._api.view.leases
         ids = list(leases)
         keys_seen = 0
@@ -308,7 +317,7 @@ class JobUpkeep:
                 jobs = list(jobs_of(key)) if _KEY.fullmatch(key) else []
                 found.update(jobs)
                 if len(jobs) == 1 and key.startswith(jobs[0][0] + b"j/"):
-                    break  # the kept jobs on one lease are all of the same queue
+                    break  # The retained jobs on one lease all belong to the same queue.
             if keys_seen >= KEYS_PER_STEP:
                 keys_seen = 0
                 await asyncio.sleep(PAUSE_S)
@@ -320,9 +329,9 @@ class JobUpkeep:
                     await asyncio.sleep(PAUSE_S)
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
-        """That of one queue. None if the prefix is not known to be a queue."""
-        # Each queue has a counter. So members without queues never load the recipes, which takes long enough to need a
-        # thread.
+        """The Upkeep of one queue, or None if the prefix is not known to be a queue."""
+        # Each queue has a counter key. Checking it first spares members without queues from importing the recipes,
+        # which is slow enough to need a thread.
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:
@@ -331,7 +340,7 @@ class JobUpkeep:
             await asyncio.to_thread(import_module, "raftkv.server.member_client")
             from raftkv.server.member_client import MemberClient
 
-            # Each change is conditional, so reads of what is applied here are enough.
+            # Every change is conditional, so reading the local applied state is enough.
             self._client = MemberClient(self._api, MEMBER, reads_here=True)
         from raftkv.client.recipes.jobs.storage.table import JobTable
         from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
@@ -342,7 +351,7 @@ class JobUpkeep:
 
 @contextmanager
 def _logging_lasting_errors(key: bytes) -> Iterator[None]:
-    """Log an error that another attempt would meet again, so that one damaged queue does not hold up the others."""
+    """Log and swallow errors that a retry would not fix, so that one damaged queue does not block the others."""
     try:
         yield
     except Exception as error:
@@ -352,7 +361,7 @@ def _logging_lasting_errors(key: bytes) -> Iterator[None]:
 
 
 def jobs_of(key: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The prefix of the queue and the id of the job that a key may belong to. Names of queues can contain slashes."""
+    """Each queue prefix and job id that a key may belong to. There can be two, as queue names may contain slashes."""
     parts = key.rsplit(b"/", 3)
     if len(parts) == 4 and parts[1] == b"c":
         yield parts[0] + b"/", parts[2]
