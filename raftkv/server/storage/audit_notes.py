@@ -12,7 +12,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.support import audit_log
 from raftkv.server.support.repairs import user_name
 
-FILE: Final = Path("store", "audit.json")  # This folder is replaced together with the data.
+FILE: Final = Path("store", "audit.json")  # The file is in `store/`, so it is swapped in with the new data.
 
 
 def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> None:

@@ -1,11 +1,11 @@
-"""Backups: a copy of the store that a client downloads in pieces.
+"""Backups: a copy of the store that a client downloads in chunks.
 
 All applied entries are committed first, so a backup has everything that this member had applied when it was opened.
 Service.confirm_backup decides beforehand whether that is recent enough. The file is unlinked before the download, so it
 disappears when it is closed or the process crashes. An idle backup is closed, and its copy is stopped.
 
 The alert on the age of the last backup counts a backup when its client confirms that it has saved it. Clients of etcd,
-and those up to version 0.4.0, cannot confirm; their backups count when the last piece is sent.
+and those up to version 0.4.0, cannot confirm; their backups count when the last chunk is sent.
 """
 
 import asyncio
@@ -33,8 +33,8 @@ log = logging.getLogger("raftkv.backups")
 
 OPEN_MAX: Final = 2
 IDLE_SECONDS_MAX: Final = 60.0
-CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # A connected client may be blocked by its own output.
-COPYING_IDLE_SECONDS_MAX: Final = 15.0  # This timeout is shorter, because copying loads the disk.
+CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # A connected client may pause while it cannot write the data.
+COPYING_IDLE_SECONDS_MAX: Final = 15.0  # The idle timeout is shorter during the copy, which loads the disk.
 PROGRESS_SECONDS: Final = 0.5
 LAST_NAME: Final = "last-backup"
 PIECE_BYTES_MAX: Final = 1 << 20
@@ -46,7 +46,7 @@ Done = Callable[[Answer], None]
 class _Copy:
     """One copy of the store.
 
-    Snapshots and defragmentation copy in the same thread. Stopping this copy must not stop theirs.
+    Snapshots and defragmentation copy in the same thread. Stopping this copy must not interrupt their copies.
     """
 
     def __init__(self, path: Path) -> None:
@@ -72,7 +72,8 @@ class _Copy:
             self._is_stopped = True
             if isinstance(self._source, LmdbKeyspace):
                 self._source.stop_copying()
-                loop.call_later(POLL_SECONDS, self.stop, loop)  # Repeat: the thread may not have opened the file yet.
+                # Repeat the stop: it has no effect until the thread has opened the file.
+                loop.call_later(POLL_SECONDS, self.stop, loop)
 
     def size_bytes(self) -> int:
         """The number of bytes written so far."""
@@ -99,7 +100,7 @@ class _Backup:
         # Tells whether the connection that last used this backup has ended.
         self.is_disconnected: Callable[[], bool] = lambda: False
         self.waiting: list[Done] = []  # These requests wait for the copy to end.
-        self.reading: list[Done] = []  # These requests wait for a piece to be read.
+        self.reading: list[Done] = []  # These requests wait for a chunk to be read.
 
 
 class Backups:
@@ -167,7 +168,7 @@ class Backups:
             self._report(backup)
 
     def read(self, backup_id: int, offset: int, size: int, done: Done) -> None:
-        """Read a piece of a backup whose copy is complete: [OK, bytes], empty after the end."""
+        """Read a chunk of a completed backup. `done` gets [OK, bytes]; the bytes are empty past the end."""
         backup = self._find(backup_id, done)
         if backup is None:
             return
@@ -189,10 +190,10 @@ class Backups:
         reader.fetch(offset, min(size, PIECE_BYTES_MAX), deliver)
 
     def note_saved(self, backup_id: int) -> None:
-        """Count an open backup for `last_at`, unless it is stale."""
+        """Set `last_at`, the time of the last saved backup, to now. A stale backup does not count."""
         backup = self._open.get(backup_id)
         if backup is not None and backup.reader is not None and not backup.is_stale:
-            with suppress(OSError):  # the client has its backup, even if this disk is full
+            with suppress(OSError):  # A full disk here must not fail the client's download.
                 self._last.touch()
 
     def close(self, backup_id: int, reason: RaftKVError | None = None) -> None:
@@ -210,7 +211,8 @@ class Backups:
             backup.copy.stop(self._loop)
             # The copy may be too far along to stop. The thread runs this deletion after the copy has ended.
             self._storage.snapshot_thread.submit(backup.copy.path.unlink, missing_ok=True)
-        unanswered, backup.waiting = backup.waiting + backup.reading, []  # A closed reader delivers nothing more.
+        # Pending reads fail too, because a closed reader never completes them.
+        unanswered, backup.waiting = backup.waiting + backup.reading, []
         for done in unanswered:
             done(failure(reason or InvalidRequest("this backup was closed")))
 

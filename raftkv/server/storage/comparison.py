@@ -1,11 +1,11 @@
-"""Compares the content of the store with that of the other members, piece by piece.
+"""Compares the content of the store with that of the other members, by hashing one small range at a time.
 
 A page's checksum is computed on write, so it misses earlier corruption by bad memory or a bug. The running digests
 (replica/digests.py) show such corruption only when a write depends on it. Each member asks the others, and stops if a
 quorum agrees on content that differs from its own. A small store takes minutes, a gigabyte takes hours.
 
-Clients can write faster than members compare. So keys and history are scanned separately, and a round through the keys
-skips keys created during it. History that is compacted before the scan reaches it is only sampled.
+Clients can write faster than members compare. So keys and history are scanned separately, and each pass over the keys
+skips the keys created during that pass. History that is compacted before the scan reaches it is only sampled.
 """
 
 import asyncio
@@ -28,11 +28,11 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 
 log = logging.getLogger("raftkv.agreement")
 
-# The pause between steps. A step compares two pieces, and a piece costs every member half a millisecond.
+# The pause between steps. A step hashes one range of keys and one of history. Each takes every member 0.5 ms.
 PAUSE_SECONDS: Final = 1.0
 LAG_SECONDS: Final = 0.1  # This delay lets the other members apply the revision that is compared.
 LOG_SECONDS: Final = 600.0  # The minimum time between log messages about members that differ.
-TIMES: Final = 2  # A piece must differ this many times in a row before the member stops.
+TIMES: Final = 2  # The member stops when a range differs from a quorum's this many times in a row.
 # After these errors, the next step retries at a newer revision.
 _NOT_NOW: Final = (Compacted, FutureRevision, Overloaded)
 
@@ -45,13 +45,14 @@ class _Walk:
 
     first: bytes
     place: bytes
-    times: int = 0  # Counts how often in a row a quorum agreed on a different piece.
+    times: int = 0  # How often in a row a quorum agreed on another hash than this member's.
 
 
 class Comparison:
     """Runs the comparison for one member. Used by the event loop only.
 
-    `ask` fetches a piece from another member. It returns None if that member runs an older version or does not answer.
+    `ask` fetches the hash of a range from another member. It returns None if that member runs an older version or does
+    not answer.
     """
 
     def __init__(
@@ -71,7 +72,10 @@ class Comparison:
         self._limiter = LogLimiter()
 
     def answer(self, revision: Revision, place: bytes) -> Piece:
-        """This member's piece. Raises FutureRevision, Compacted, Overloaded, Corruption."""
+        """Hash the range that starts at `place`. Returns the hash and the start of the next range.
+
+        Raises FutureRevision, Compacted, Overloaded, Corruption.
+        """
         return self._readable_store().hash_piece(revision, place)
 
     def _readable_store(self) -> Store:
@@ -99,7 +103,7 @@ class Comparison:
         self._task.cancel()
 
     async def step(self, revision: Revision) -> None:
-        """Compare one piece of the keys and one of the history. Raises Diverged, Corruption."""
+        """Compare one range of the keys and one of the history. Raises Diverged, Corruption."""
         if not self._configuration().members() - {self._node_id}:
             return
         with suppress(*_NOT_NOW):
@@ -112,7 +116,7 @@ class Comparison:
     async def _pass_new_keys(self, revision: Revision) -> None:
         """Skip the keys that were created during this round; the next round compares them.
 
-        Otherwise the round would never get past a queue that grows faster than it is compared.
+        Otherwise the scan would never end if clients append keys, as to a queue, faster than they are compared.
         """
         walk = self._keys
         if walk.place == walk.first:
@@ -125,7 +129,7 @@ class Comparison:
             await asyncio.sleep(0)
 
     async def _compare(self, walk: _Walk, revision: Revision) -> None:
-        """Compare the next piece. The scan advances if a quorum has answered and no quorum outvotes this member."""
+        """Compare the next range. The scan advances if a quorum has answered and no quorum outvotes this member."""
         configuration = self._configuration()
         others = sorted(configuration.members() - {self._node_id})
         own = self.answer(revision, walk.place)

@@ -17,7 +17,7 @@ _TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
 
 
 def note(directory: Path, text: str) -> None:
-    """Add a line to the file in the data directory. If the disk is full, the line is lost; the log has it too."""
+    """Add a line to the file in the data directory. If the disk is full, the damage is only logged."""
     when = time.strftime(_TIME, time.gmtime())
     lines = [*read(directory), f"{when} {text}"][-LINES_MAX:]
     with contextlib.suppress(OSError):

@@ -72,7 +72,7 @@ class DataDirectory:
             raise ConfigError(f"the data directory {self.path} cannot be used: {with_repair(error)}") from error
 
     def close(self) -> None:
-        """Release the lock. The file is kept, or two processes could each lock a different file of that name."""
+        """Release the lock. The file stays: if it were deleted, two processes could each lock their own."""
         if self._lock_descriptor is not None:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
@@ -120,7 +120,7 @@ class DataDirectory:
     def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:
         """Check that the log and the store belong to member.json. Raises WrongDataDirectory.
 
-        Member ids cannot show this: they are derived from names, so another cluster can have the same ids.
+        Comparing member ids is not enough: they are derived from names, so another cluster can have the same ids.
         """
         if log is not None and log.incarnation != membership.incarnation:
             foreign = f"the log in {self.wal_path} belongs to another data directory"
@@ -189,11 +189,12 @@ class DataDirectory:
 
     def _remove_temporary(self) -> None:
         for directory in (self.path, self.wal_path, self.store_path, self.snapshots_path):
-            # The lock file and the checksum file of a temporary store have a further suffix.
+            # The lock file and the checksum file of a temporary store have names like `*.tmp-*`.
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                # Keep this marker. Older versions delete it as a leftover, which shows that one has run (wal/vote.py).
+                # Keep the marker file of wal/vote.py. Older releases delete it, so its absence shows that an older
+                # release has run here.
                 elif leftover.name != vote.PROOF_NAME:
                     leftover.unlink()
 

@@ -124,7 +124,8 @@ class Defragmentation:
         started_s = time.monotonic()
         before_bytes = storage.store.db_size_bytes
         copy = await self._make()
-        # The old file has been replaced on disk. From here on, nothing may commit to it, and the attempt cannot abort.
+        # The copy has replaced the old file on disk. From here on, commits to the old file would be lost, and the
+        # attempt cannot abort.
         storage.commits_paused = True
         try:
             await self._catch_up(copy, finishing=True)
@@ -238,7 +239,7 @@ class Defragmentation:
         return copy.applied_index == store.applied_index and not store.is_applying
 
     async def _commit(self, copy: Store, finishing: bool) -> None:
-        """Commit the copy once the log is durable up to its state.
+        """Commit the copy once the log is durable up to the copy's applied index.
 
         Raises NoSpace; with `finishing`, it retries instead.
         """
@@ -269,7 +270,7 @@ class Defragmentation:
     # Aborting and cleaning up.
 
     def _check_log(self) -> None:
-        """Abort if writes arrive faster than the copy is made, because the log in memory is limited."""
+        """Abort if the log entries that are kept in memory for the copy exceed their size limit."""
         held_bytes, bytes_max = self._raft.log.held_bytes, self._limits.log_held_bytes_max
         if held_bytes > bytes_max and self._abort_reason is None:
             self._abort_reason = Overloaded(

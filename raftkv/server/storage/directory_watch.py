@@ -62,12 +62,15 @@ class DirectoryWatch:
             return False
 
     def check_log(self) -> None:
-        """Check all files of the log. Nothing may use the log meanwhile."""
+        """Check that no log file was deleted or replaced. No other thread may use the log meanwhile."""
         with suppress(OSError):
             self._list_log()
 
     def _list_log(self) -> None:
-        """List the log's files. The log adds and deletes files itself, so only its own count reveals a missing one."""
+        """List the log's files, and raise DiskFailure if one is missing or was replaced.
+
+        The WAL deletes old files itself, so a file counts as missing only if the WAL expects more files than exist.
+        """
         folder = self._directory.wal_path
         try:
             paths = [str(folder / name) for _, name in list_segments(RealDisk(), str(folder))]
@@ -97,7 +100,7 @@ class DirectoryWatch:
             return
         found = _identify(path)
         if found is None and self._store_id is not None:
-            raise self._lose(str(path))  # The member replaces the file by a rename, so the path always exists.
+            raise self._lose(str(path))  # The member's own replacement is an atomic rename, so it cannot cause this.
         if version is None or version is not self._store_seen:
             self._store_seen, self._store_id = version, found
         elif found != self._store_id:

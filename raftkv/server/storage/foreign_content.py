@@ -19,8 +19,8 @@ RESCUED_PREFIX: Final = "rescued-"
 NAMES_SHOWN_MAX: Final = 5
 DEPTH_MAX: Final = 4
 
-# Any of these shows that a member uses the directory. Other files are then ignored, because an older release may have
-# accepted them.
+# Any of these files shows that a member already uses the directory. Foreign files are then allowed, because an older
+# release may have started the member beside them.
 _OF_A_MEMBER: Final = ("member.json", "joining.json", "replacement-[0-9]*")
 # An interrupted start, a repair or a restore can leave these behind.
 _OWN: Final = (*ENTRIES, FOLDER, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
@@ -93,7 +93,7 @@ def _matches(entry: Path, patterns: tuple[str, ...]) -> bool:
 
 
 def _is_harmless(entry: Path, depth: int) -> bool:
-    """Whether an entry may stay. A folder may if everything in it may, such as a folder of certificates.
+    """Whether a file or folder is allowed in a new data directory. A folder is allowed if all its content is.
 
     etcd's folder `member` is never harmless, even if it is empty.
     """

@@ -21,7 +21,7 @@ class Hashing:
         self._requests = 0
 
     async def hash_content(self, revision: Revision) -> ContentHash:
-        """The hash at a revision; 0: the current one. Raises Compacted, FutureRevision, Overloaded."""
+        """The hash at `revision`; 0 means the current one. Raises Compacted, FutureRevision, Overloaded."""
         if self._requests >= REQUESTS_MAX:
             raise Overloaded(f"this member computes hashes for {REQUESTS_MAX} other requests: try again later")
         self._requests += 1
@@ -35,7 +35,7 @@ class Hashing:
             storage = self._storage
             while True:
                 if storage.refusal is not None:
-                    # The same object is raised many times: it must not accumulate tracebacks.
+                    # This exception object is raised many times, so clear its traceback, which would keep growing.
                     raise storage.refusal.with_traceback(None)
                 store = storage.store
                 if store.is_applying:

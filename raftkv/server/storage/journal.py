@@ -1,6 +1,7 @@
 """The replica's journal on the write-ahead log. It syncs in the event loop while the disk is fast, else in a thread.
 
-A thread costs two wake-ups per save, a sixth of a cluster's work for a write. But a slow sync in the loop delays
+A thread costs two wake-ups per save, which is a sixth of the work that a cluster does for a write. But a slow sync in
+the loop delays
 heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as slow ones are
 frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
 
@@ -31,14 +32,18 @@ RETRY_FULL_DISK_SECONDS = 0.5
 STOP_POLL_SECONDS = 0.005
 WATCH_SECONDS = 0.5  # how often the idle thread checks whether a sync blocks the loop
 QUICK_SYNC_SECONDS = 0.002  # A sync up to this duration counts as fast.
-SLOW_SYNC_SECONDS = 0.010  # A sync of this duration or longer counts as slow, and cancels one series of fast syncs.
-STALLED_SYNC_SECONDS = 0.100  # A sync of this duration delays a heartbeat. In the loop, it doubles the required series.
-QUICK_SYNCS_MIN = 128  # The loop takes over syncing after a series of this many fast syncs.
+# A sync of this duration or longer counts as slow, and moves syncing from the loop towards the thread (`_sync`).
+SLOW_SYNC_SECONDS = 0.010
+# A sync of this duration delays a heartbeat. If it ran in the event loop, twice as many fast syncs are needed before
+# the loop syncs again.
+STALLED_SYNC_SECONDS = 0.100
+QUICK_SYNCS_MIN = 128  # After a series of this many fast syncs, the event loop syncs instead of the thread.
 QUICK_SYNCS_MAX = 16_384  # Repeated stalls lengthen the required series up to this limit.
-# Reading ProcessorWait before each sync would cost 4 % of a single put, so a reading is reused for this long. A slow
-# sync can therefore be underestimated by up to this much.
+# Reading the thread's CPU wait time (ProcessorWait) before each sync would add 4 % to a single put. So a reading is
+# reused for this long, and the duration of a slow sync can be underestimated by up to this much.
 WAIT_READING_SECONDS = 0.005
-# The count of fast syncs is capped at this many series. So at most this many slow syncs in a row can block the loop.
+# The count of fast syncs is capped at this multiple of the required series. Each slow sync subtracts one series, so at
+# most this many slow syncs in a row can block the loop.
 SERIES_MAX = 4
 
 
@@ -166,7 +171,7 @@ class WalJournal:
         self._written_ticket = 0
         self._synced_ticket = 0
         self._disk_full = False
-        self._quick_syncs = 0  # The number of fast syncs, minus those that slow syncs have cancelled.
+        self._quick_syncs = 0  # Fast syncs raise this count, and slow syncs lower it (see `_sync`).
         self._quick_syncs_needed = QUICK_SYNCS_MIN
         self._stall_seconds_max = stall_seconds_max  # a sync that blocks the loop for longer is logged
         self._loop_held_since = 0.0  # When the sync that now blocks the loop began (monotonic seconds); 0 if none does.
@@ -184,7 +189,7 @@ class WalJournal:
         self._thread.start()
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
-        """Queue one save; `on_saved(ticket)` follows, in order, once it is durable."""
+        """Queue a save and return its sequence number (ticket). `on_saved(ticket)` is called once it is durable."""
         ticket = self._next_ticket
         self._next_ticket += 1
         save = Save(ticket, hard_state, entries, snapshot)
@@ -371,11 +376,12 @@ class WalJournal:
             self.check_files()
             self._checked, self._check_at = found, started + WATCH_SECONDS
         self._observe_sync_seconds(seconds)
-        # Time spent waiting for a CPU does not count. On a busy machine, a thread would add two more such waits.
+        # Subtract the time spent waiting for a CPU. Moving the sync to the thread would not help a busy machine: it
+        # would add two more such waits per save.
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
-        # A fast sync counts towards a series, and a slow one cancels a whole series. A sync that stalls the loop
-        # cancels all series and doubles the required length.
+        # The event loop syncs while `_quick_syncs` is at least `_quick_syncs_needed`. A fast sync adds 1, and a slow
+        # one subtracts the needed number. A sync that stalls the loop resets the count and doubles the needed number.
         if seconds <= QUICK_SYNC_SECONDS:
             self._quick_syncs = min(self._quick_syncs + 1, SERIES_MAX * self._quick_syncs_needed)
         elif seconds >= SLOW_SYNC_SECONDS:

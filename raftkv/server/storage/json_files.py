@@ -49,7 +49,7 @@ def write(path: Path, content: object) -> None:
 def flip_back(path: Path) -> bool:
     """Rewrite the file if one of its bits has flipped, and return whether one had.
 
-    No other process may write the file meanwhile. Raises OSError if it cannot be read.
+    No other process may write the file meanwhile. Raises OSError if the file cannot be read.
     """
     data = path.read_bytes()
     text = _repaired(data)

@@ -18,7 +18,8 @@ from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
 _POSITIVE_63_BITS = (1 << 63) - 1
-_FORMER_MEMBERS = Path("store", "former_members.json")  # This folder is replaced together with the data.
+# The file is in `store/`, so it is swapped in with the new data.
+_FORMER_MEMBERS = Path("store", "former_members.json")
 
 
 def node_id_of(cluster_name: str, name: str) -> NodeId:
@@ -51,7 +52,7 @@ class Membership:
 
     @property
     def is_restored(self) -> bool:
-        """Whether a restore or a recovery created this member. Its `ids` then list only itself, unlike after a join."""
+        """Whether a restore or a recovery created this member. Only then does `ids` list this member alone."""
         return list(self.ids) == [self.name]
 
     def peers(self) -> dict[NodeId, tuple[str, str]]:
@@ -64,7 +65,7 @@ class Membership:
     def initial_configuration(self) -> Configuration:
         """The configuration until the log has one: the initial members.
 
-        Empty for a member that joined, which gets it from the log.
+        A member that joined later starts with an empty configuration.
         """
         return Configuration(frozenset() if self.ids else frozenset(self.peers()))
 
@@ -99,7 +100,10 @@ def load_former_addresses(directory: Path) -> list[str]:
 
 
 class Incarnations:
-    """The first incarnation seen of every other member. Saved before a peer is accepted."""
+    """The incarnation (random id of the data directory) that each peer had at its first connection.
+
+    It is saved before the peer is accepted.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "peers.json"

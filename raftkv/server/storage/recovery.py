@@ -47,7 +47,7 @@ from raftkv.server.wal.wal import Wal
 from raftkv.wire.settings import Settings, settings_of
 
 TERMS_SKIPPED: Final = 1  # the new log begins in a new term
-FIRST_SEGMENT_BYTES: Final = MIB  # the disk may be almost full
+FIRST_SEGMENT_BYTES: Final = MIB  # The first log segment is small, because the disk may be almost full.
 OTHER_SOURCES: Final = "use another member, or restore a backup"
 
 
@@ -63,7 +63,7 @@ class Survivor:
     members: list[tuple[str, str]]
     voters: int
     last_index: Index
-    last_term: Term  # of the entry at `last_index`
+    last_term: Term  # The term of the entry at `last_index`.
     commit_index: Index
     revision: Revision
     has_data: bool
@@ -98,8 +98,8 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
         try:
             recovered = _read_log(directory, membership, store) if keep_log else None
             if recovered and not store.cluster_id:
-                # An empty store lists no other members, so they could not be asked whether the cluster still runs.
-                # Replay the log in memory to find them.
+                # The caller asks the other members whether the cluster still runs. An empty store does not list them,
+                # so replay the log in memory to find them.
                 in_memory = MemoryKeyspace()
                 _apply_rest(in_memory, recovered, limits)
                 store.close()
@@ -149,7 +149,7 @@ def _open_usable_store(
         return empty, error.details.get("found", error.message)
     if store.cluster_id:
         return store, ""
-    # The store has applied at most the entries before the cluster's creation, so the log is replayed from its start.
+    # Without a cluster id the store holds no data yet. Use an empty store, and replay the whole log.
     store.close()
     return empty, ""
 
@@ -231,7 +231,7 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
                 raise no_data_error(path, keep_log=False)
             if keep_log and directory.is_new():
                 raise ConfigError(f"{path} has no log: there is nothing to recover")
-            # Read it only now: opening the directory may have finished a recovery.
+            # Read member.json only now: opening the directory may have completed an interrupted recovery.
             yield _membership_of(directory), directory
         finally:
             give_to_owner(path)

@@ -23,7 +23,7 @@ ENTRIES: Final = frozenset({*_FOLDERS, *_FILES, "LOCK", "joining.json", "lost+fo
 
 
 def check_replaceable(path: Path) -> None:
-    """Raises ConfigError if a part of the directory is on a file system of its own."""
+    """Raise ConfigError if a subfolder is a mount point, which cannot be renamed."""
     for name in _FOLDERS:
         if os.path.ismount(path / name):
             raise ConfigError(

@@ -37,7 +37,7 @@ def open_etcd_file(path: Path, *, with_users: bool = True) -> Iterator["EtcdCont
         if not is_bbolt(file):
             yield None
             return
-        from raftkv.server.storage.etcd_file.contents import EtcdContents  # a member can run without protobuf
+        from raftkv.server.storage.etcd_file.contents import EtcdContents  # Imported late: it needs protobuf.
 
         yield EtcdContents(file, with_users=with_users)
 

@@ -40,7 +40,7 @@ class Scrub:
         Thread(target=self._run, name="scrub", daemon=True).start()
 
     def close(self) -> None:
-        """Stop the thread. Closing the keyspace waits for its last step."""
+        """Stop the thread. This does not wait: closing the keyspace waits for a page check in progress."""
         self._stopped.set()
 
     def _run(self) -> None:

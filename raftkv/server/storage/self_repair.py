@@ -37,7 +37,7 @@ log = logging.getLogger("raftkv.repair")
 # The limit on repairs in a row without the member becoming ready. A disk that damages each new store is failing.
 ATTEMPTS_MAX: Final = 3
 
-# A bug could make a member diverge again and again, and it would get the whole store each time.
+# Repairs after a divergence are limited: a bug could cause one repeatedly, and each repair transfers the whole store.
 DIVERGENCES_PER_DAY_MAX: Final = 3
 
 _ATTEMPTS_NAME: Final = "attempts"
@@ -113,9 +113,10 @@ def _has_all_entries(directory: DataDirectory) -> bool:
 
 
 def can_redo(files: LogFiles, before: FindValue, after: FindValue) -> bool:
-    """Whether the log can redo a commit of the store: the commit applied entries, and the log has all of them.
+    """Whether replaying the log can redo a store commit. The log must have all entries that the commit applied.
 
-    A commit without entries may come from a restore, which no log can redo. Raises Unsupported.
+    `before` and `after` read the store before and after the commit. A commit that applied no entries may come from a
+    restore, so it cannot be redone. Raises Unsupported.
     """
     if files.damage:
         return False
@@ -133,7 +134,7 @@ def put_store_aside(directory: DataDirectory) -> None:
         return
     folder = _count_attempt(directory.path)
     kept = folder / directory.store_file.name
-    shutil.move(directory.store_file, kept)  # the store may have a file system of its own
+    shutil.move(directory.store_file, kept)  # A rename would fail if the store is on another file system.
     log.warning("the damaged store is kept in %s until space is short; delete it when you like", kept)
     remove_lock_file(str(directory.store_file))
     remove_sums(str(directory.store_file))
@@ -173,7 +174,7 @@ def on_whole(path: Path) -> None:
             shutil.rmtree(kept, ignore_errors=True)
             kept.mkdir(mode=0o700, parents=True)
             for segment in segments:
-                shutil.move(segment, kept / segment.stem)  # the log may have a file system of its own
+                shutil.move(segment, kept / segment.stem)  # A rename would fail if the log is on another file system.
             log.warning("the damaged log is kept in %s until space is short; delete it when you like", kept)
     except OSError as error:
         log.warning("the files of the last repair cannot be moved to %s: %s", path / FOLDER, error)

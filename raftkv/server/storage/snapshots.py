@@ -89,7 +89,7 @@ class IncomingSnapshot:
             assert self._receiver is not None, "there is a receiver"
             is_expected = offset == self._receiver.next_offset
             next_offset = self._receiver.write(offset, data)
-            if is_expected:  # Chunks after a dropped one are ignored, so they do not show that there is space again.
+            if is_expected:  # Only the expected chunk is written, so only it proves that the disk has space again.
                 self.refused_index = 0
             return next_offset
         except NoSpace as error:
@@ -119,14 +119,14 @@ class IncomingSnapshot:
         return receiver
 
     def drop_outdated(self, applied_index: Index) -> None:
-        """Delete the received part if the log has caught up with the snapshot."""
+        """Delete a partly received snapshot if this member has meanwhile applied the log up to its index."""
         if self._receiver is not None and self._receiver.meta.index <= applied_index:
             path = Path(self._receiver.path)
             self.close()
             self._remove(path)
 
     def _remove(self, part: Path) -> None:
-        """Rename at once, so that the file is not resumed, and delete it later.
+        """Rename a partial file at once, so that no transfer resumes it, and delete it in the thread.
 
         After a crash, the next start deletes it.
         """

@@ -35,16 +35,17 @@ from raftkv.server.support.logs import LogLimiter
 log = logging.getLogger("raftkv.storage")
 T = TypeVar("T")
 
-# A member with a damaged store uses this empty one instead. The next start deletes it.
+# The file name of the empty store that a member uses while its own is damaged. The next start deletes the file.
 STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"
 COMPACTION_PAUSE_SECONDS = 0.008  # The pause between compaction steps, which take 1 to 2 ms each.
-# This pause applies above half of the quota, when writes may be waiting for the space.
+# This shorter pause applies when the store exceeds half of its quota, because writes may need the space soon.
 URGENT_COMPACTION_PAUSE_SECONDS = 0.001
 RELEASE_PAUSE_SECONDS = 0.01
-RELEASED_PER_STEP = 4096  # This many events of a committed overlay are freed per step, in about a millisecond.
-COMPACTION_COMMIT_SECONDS = 0.1  # minimum time between commits that only compaction needs
+# After a commit, its events are freed from memory in steps of this many. A step takes about a millisecond.
+RELEASED_PER_STEP = 4096
+COMPACTION_COMMIT_SECONDS = 0.1  # The minimum time before compaction may trigger another commit.
 COMMIT_RETRY_SECONDS = 1.0  # The delay before a retry when the disk was full.
-# A failure is reported for this long. While a snapshot is still needed, a new attempt fails within this time.
+# A failure to make a snapshot is reported for this long. If a follower still needs one, retries renew the report.
 SNAPSHOT_FAILURE_SECONDS = 10.0
 SNAPSHOT_LOG_SECONDS = 30.0  # The minimum time between log messages about failed snapshots.
 
@@ -63,7 +64,7 @@ class StoreDriver:
         put_aside: Callable[[], None] | None = None,
         can_redo: CanRedo | None = None,
     ) -> None:
-        """Open the store. For `can_redo`, see `PageSums`.
+        """Open the store. `can_redo` tells whether the log can redo a commit of the store (see `PageSums`).
 
         If `put_aside` is given, `store_file` is damaged and is not opened. `put_aside` is called to move the file away
         when the first snapshot arrives.
@@ -124,16 +125,16 @@ class StoreDriver:
 
     @property
     def durable_applied_index(self) -> Index:
-        """The last entry that is on disk in the store and, during a defragmentation, in its copy."""
+        """The index of the last entry that is on disk in the store and, during a defragmentation, in its copy."""
         durable_index = self.store.durable_applied_index
         return durable_index if self.hold_index is None else min(durable_index, self.hold_index)
 
     # Commits.
 
     def commit_if_due(self, journal_durable_index: Index) -> None:
-        """Start a commit if the interval has passed, the overlay is large, or compaction needs one.
+        """Start a commit if the interval has passed, the uncommitted changes are large, or compaction needs one.
 
-        The log must be durable up to the applied index.
+        No commit starts until the log is durable up to the applied index.
         """
         if self._committing is not None or self._replacing or self.commits_paused:
             return
@@ -337,7 +338,7 @@ class StoreDriver:
     def put_damaged_store_aside(self) -> None:
         """Move a damaged store aside, if there is one. Raises OSError.
 
-        Call it in the snapshot thread, once a leader sends a snapshot.
+        Call it in the snapshot thread, and only when a leader is sending a snapshot to replace the store.
         """
         if self._put_aside is not None:
             self._put_aside()
@@ -385,7 +386,8 @@ class StoreDriver:
         """Commit the applied entries if the log has them, so that the next start replays less. Then close."""
         self._cancel_compaction()
         self.scrub.close()
-        was_replacing = self._replacing  # If so, the store may be closed already, and the snapshot has all its data.
+        # Skip the last commit during a snapshot installation: the store may be closed, and the snapshot supersedes it.
+        was_replacing = self._replacing
         for task in list(self._tasks):
             task.cancel()
         if self._committing is not None:

@@ -57,8 +57,7 @@ class BboltFile:
         self.has_checksum = total_bytes % _ALIGNMENT == _SHA256_BYTES
         self.size_bytes = total_bytes - total_bytes % _ALIGNMENT
         self.sha256 = self._verified_hash()
-        # Both meta pages must be valid. bbolt falls back to the older one if the newer one is damaged, which would
-        # silently lose writes.
+        # Both meta pages must be valid. Falling back to the older one, as bbolt does, would silently lose writes.
         first = self._read_meta(0)
         self._meta = max(first, self._read_meta(first.page_bytes))
         if self._meta.end * self._meta.page_bytes > self.size_bytes:
@@ -143,7 +142,7 @@ class BboltFile:
         is_empty_bucket = kind == _LEAF and depth == 0
         if kind not in (_BRANCH, _LEAF) or depth > _DEPTH_MAX or not (count or is_empty_bucket):
             raise self.damage(f"page {number} is no part of a tree")
-        # Both kinds of elements have the same size. The keys and values follow the last one, without gaps.
+        # Branch and leaf elements have the same size. The keys and values follow the last element, without gaps.
         end = _PAGE.size + count * _LEAF_ELEMENT.size
         for element in range(_PAGE.size, end, _LEAF_ELEMENT.size):
             if kind == _BRANCH:

@@ -34,9 +34,9 @@ from raftkv.wire.users import NAME_BYTES_MAX, READ, READWRITE
 from raftkv.wire.validate import LEASE_TTL_MS_MAX
 
 BCRYPT_COST_MAX: Final = 16
-"""The highest accepted cost, at which a login takes seconds.
+"""The highest bcrypt cost that is accepted. At this cost a login takes seconds.
 
-Each step doubles the time of a login, and all other logins at that member wait meanwhile.
+Raising the cost by 1 doubles the time of a login, and all other logins at that member wait meanwhile.
 """
 
 _BCRYPT: Final = re.compile(rb"\$2[a-z]?\$(\d\d)\$")
@@ -119,7 +119,7 @@ class EtcdContents:
                     raise self.file.damage(f"the record of revision {revision} is invalid")
 
     def _survey_events(self) -> dict[bytes, int]:
-        """Find the revision, and the limits that the writes needed. Returns the lease of each key that has one."""
+        """Scan all events for the last revision and the limits that they need. Returns the lease id by leased key."""
         lease_of_key: dict[bytes, int] = {}
         longest_key, largest_value = (0, b""), (0, b"")  # a size, and the key
         most_puts = most_bytes = puts = put_bytes = last_revision = last_sub = 0
@@ -189,7 +189,8 @@ class EtcdContents:
             if 0 < remaining_ms < ttl_ms:
                 leases.set_remaining(lease_id, remaining_ms)
         keys_of_lease = Counter(lease_of_key.values())
-        # etcd keeps a key for ever if it has lost the key's lease. The store needs one, so it gets an endless lease.
+        # etcd keeps a key for ever if it has lost the key's lease. Here a key's lease must exist, so the lost lease is
+        # granted again with the maximum TTL.
         if lost := sorted(lease_id for lease_id in keys_of_lease if lease_id not in leases):
             self.notes.append(
                 f"keys refer to {len(lost)} leases that etcd had lost, the first of them {lost[0]:x}; "
@@ -225,7 +226,7 @@ class EtcdContents:
         return auth
 
     def _permissions_of(self, role: str, record: auth_pb2.Role) -> list[Permission]:
-        """The role's permissions, merged to one entry per range, because a later grant replaces only one entry."""
+        """The role's permissions, one per range. Duplicates are merged, because a later grant replaces only one."""
         kinds: dict[tuple[bytes, bytes], Any] = {}
         for one in record.keyPermission:
             if not READ <= one.permType <= READWRITE:
