@@ -16,17 +16,18 @@ from raftkv.server.transport.frames import Hello
 
 logger = logging.getLogger("raftkv.transport.conflicts")
 
-# A conflict is reported for this long after it was last seen. Links reconnect, and service managers restart a process,
-# within this time.
+# A conflict is reported for this long after it was last seen. A conflict that persists is seen again within this time,
+# because the other process reconnects or is restarted.
 FOREIGN_SECONDS: Final = 30.0
-# A displaced process that reconnects within this time reveals a copy: it needs at most the longest backoff. A single
-# process needs longer to notice a broken connection (LinkSettings), even if it then has another address.
+# A member's new connection displaces its old one. If the old origin reconnects within this time, the member runs twice.
+# The time exceeds the longest reconnect backoff. It is shorter than a single process needs to notice a broken
+# connection and reconnect from another address (LinkSettings).
 RETURN_SECONDS: Final = 2.0
 
 
 TURNS_MAX: Final = 4
-# TURNS_MAX displacements from one origin within this time reveal a copy. A single process displaces its own connection
-# only after a network failure, and less often.
+# A member runs twice on one host if it replaces its own open connection TURNS_MAX times within this time. A single
+# process does that only after a network failure, and less often.
 TURNS_SECONDS: Final = 15.0
 
 
@@ -52,7 +53,7 @@ class Conflicts:
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
         self._displaced: dict[NodeId, tuple[Origin, float]] = {}
         self._copies: dict[NodeId, tuple[Origin, str]] = {}  # The origin of the refused copy, and the reason.
-        # The times at which a member displaced its open connection from the same origin.
+        # The times at which each member replaced its open connection with a new one from the same origin.
         self._turns: dict[NodeId, list[float]] = {}
         # For a member that runs twice at one origin: the message, and when that was last seen.
         self._twins: dict[NodeId, tuple[str, float]] = {}
@@ -69,7 +70,7 @@ class Conflicts:
         return [hello for _, hello in self._foreign.values()]
 
     def copies(self) -> list[str]:
-        """One message for each member that runs twice. A refused copy exits, and drops out unless it is restarted."""
+        """One message for each member that was seen running twice within the last FOREIGN_SECONDS."""
         after = self._now() - FOREIGN_SECONDS
         refused = [reason for node_id, (_, reason) in self._copies.items() if self._refused_at[node_id] > after]
         self._twins = {node_id: seen for node_id, seen in self._twins.items() if seen[1] > after}
@@ -78,8 +79,8 @@ class Conflicts:
     def check_copy(self, hello: Hello, origin: Origin, connected: Origin | None) -> str | None:
         """The reason to refuse this connection of an accepted member; None to accept it.
 
-        `connected` is the origin of the member's open connection, if it has one. A member that has moved displaces that
-        connection once. Only two running processes displace each other repeatedly.
+        `connected` is the origin of the member's open connection, if it has one. A new connection displaces the open
+        one. That happens once if the member has moved, but repeatedly if it runs twice.
         """
         node_id = hello.node_id
         if connected == origin:
@@ -95,7 +96,8 @@ class Conflicts:
             self._refused_at[node_id] = self._now()
             return reason
         displaced, displaced_at = self._displaced.get(node_id, (None, 0.0))
-        # The displaced process is back at once, so both processes run. Accept it, and refuse the other from now on.
+        # The process whose connection was just displaced has reconnected, so the member runs twice. Accept this
+        # process, and refuse the other one from now on.
         if displaced == origin and self._now() - displaced_at < RETURN_SECONDS:
             reason = (
                 f"member {hello.name!r} runs twice, at {origin} and at {connected}, "
@@ -107,7 +109,7 @@ class Conflicts:
         return None
 
     def _note_turn(self, hello: Hello, origin: Origin) -> None:
-        """Count a displacement from the same origin, and report the member if displacements are frequent.
+        """Count that a member has reconnected while its connection was open. If that is frequent, it runs twice.
 
         Two copies with the same machine and configuration cannot be told apart, so neither is refused.
         """

@@ -1,7 +1,7 @@
 """Encodes and decodes the frames on a connection between two members, sans-IO.
 
     frame   u32 length of the body, u32 CRC-32 (zlib) of the body, body; both numbers big-endian
-    body    msgpack array of messages; a message is a flat array that starts with its type code
+    body    msgpack array of messages; a message is an array of its type code and its fields
 
 A frame carries all messages of one loop iteration for one peer. For any input, the decoder returns messages with the
 types of raftkv/server/raft/messages.py or raises ProtocolError, so the consensus core may rely on the types. Members of
@@ -25,9 +25,10 @@ PROTOCOL_VERSION: Final = 1
 HELLO_FRAME_BYTES_MAX: Final = 4096
 
 _HEADER: Final = struct.Struct(">II")
-FRAME_OVERHEAD_BYTES: Final = 5  # the longest array header
-_MESSAGE_BYTES_MIN: Final = 5  # an array header, a code and three small integers
-_ARRAY_ITEMS_FLOOR: Final = 64  # the longest flat message has fewer items
+FRAME_OVERHEAD_BYTES: Final = 5  # The maximum size of the msgpack array header that precedes a frame's messages.
+_MESSAGE_BYTES_MIN: Final = 5  # The smallest Raft message has an array header, a type code and three small integers.
+# Even in a tiny frame, the decoder allows arrays of this length. No message has more fields.
+_ARRAY_ITEMS_FLOOR: Final = 64
 _CONFIGURATION_MEMBERS_MAX: Final = 1024
 
 
@@ -60,8 +61,8 @@ class Refusal:
 class Goodbye:
     """The sender stops, or closes the connection on purpose: the receiver must not treat its end as a crash.
 
-    A stopping member sends it early and continues to answer. Members of older versions use it only to classify the end
-    of the connection.
+    A stopping member sends it early and continues to answer. Older versions use it only to tell a deliberate close from
+    a crash.
     """
 
     source: NodeId
@@ -254,7 +255,7 @@ class FrameReader:
         assert frame_bytes_max > 0, "a frame needs room"
         self.frame_bytes_max = frame_bytes_max  # raised by the owner once the handshake is over
         self.needed_message_bytes: Callable[[], int] | None = None
-        """Called when a frame exceeds the limit, because the cluster's limits may have been raised meanwhile."""
+        """Returns the message size that the cluster's current limits require. An oversized frame triggers the call."""
         self._buffer = bytearray()
 
     @property
@@ -308,8 +309,8 @@ def _decode_body(body: bytes | memoryview, crc: int) -> list[PeerMessage]:
             body,
             raw=False,
             use_list=True,
-            # A bare array header could make the decoder allocate gigabytes: no valid array has more items than fit into
-            # the frame.
+            # Limit arrays to the items that fit into this frame. Otherwise a forged array length could make the decoder
+            # allocate gigabytes.
             max_array_len=max(_ARRAY_ITEMS_FLOOR, len(body) // _MESSAGE_BYTES_MIN),
             max_map_len=0,
             max_ext_len=0,

@@ -15,7 +15,7 @@ from raftkv.server.transport.frames import PROTOCOL_VERSION, Hello, Refusal, Rou
 REMOVED: Final = "removed"  # The peer was removed from this cluster, and stops permanently.
 # The peer is not a member, or its disk was replaced. Without data, it may join as a new member.
 UNKNOWN: Final = "unknown_member"
-FOUNDED: Final = "founded"  # Like UNKNOWN, but the peer is about to bootstrap a cluster that already has data.
+FOUNDED: Final = "founded"  # Like UNKNOWN, but the peer is about to bootstrap this cluster, which already exists.
 SAME_NAME: Final = "same_name"  # The peer belongs to another cluster with the same name.
 MISMATCH: Final = "mismatch"  # Any other reason, such as the protocol, the cluster's name or a certificate.
 
@@ -84,7 +84,7 @@ class PeerEvents(Protocol):
         ...
 
     def on_peer_unreachable(self, node_id: NodeId) -> None:
-        """The connection to the peer ended, or messages to it were dropped (once per loop turn)."""
+        """The connection to the peer ended, or messages to it were dropped (at most once per loop iteration)."""
         ...
 
 

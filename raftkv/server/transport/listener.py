@@ -164,7 +164,7 @@ class IncomingConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         settings = self._owner.settings
-        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport.
+        # Cast instead of using isinstance: uvloop's transports do not derive from asyncio.Transport.
         self._transport = stream = cast(asyncio.Transport, transport)
         if len(self._listener.unauthenticated) >= settings.unauthenticated_connections_max:
             self._listener.log_refusal(None, "too many connections that have not completed the handshake")
@@ -270,7 +270,7 @@ class IncomingConnection(asyncio.Protocol):
         self._disarm()
         self._transport = None
         self.lost.set_result(None)
-        # A timeout does not count as a reset: the election timeout has detected a failed leader long before.
+        # A reset triggers fast failover. A TCP timeout does not count: by then the election timeout has expired.
         reset = not self._ended_on_purpose and (exc is None or isinstance(exc, ConnectionError))
         self._listener.on_connection_lost(self, reset)
 

@@ -22,9 +22,11 @@ _REPAIRS: Final = {
 async def listen(
     factory: Callable[[], asyncio.Protocol], addresses: Sequence[str], backlog: int, sock: socket.socket | None = None
 ) -> list[asyncio.Server]:
-    """Listen on every HOST:PORT, or on none. Port 0 picks a free port. `sock` is already bound to the first address.
+    """Listen on every HOST:PORT. If one fails, all are closed. Port 0 picks a free port.
 
-    The addresses may overlap, as a name and its IP address do, or a wildcard and any other. Raises ConfigError.
+    `sock`, if given, is already bound to the first address.
+
+    Addresses may overlap, such as a name and its IP address, or a wildcard and a specific address. Raises ConfigError.
     """
     loop = asyncio.get_running_loop()
     servers: list[asyncio.Server] = []

@@ -33,9 +33,9 @@ class PeerTls:
 
     def __init__(self, files: TlsFiles, address: str, allowed_common_name: str | None = None) -> None:
         self._files, self._address = files, address
-        self.allowed_common_name = allowed_common_name  # or several, separated by commas
+        self.allowed_common_name = allowed_common_name  # One name, or several separated by commas.
         parts = [part.strip() for part in (allowed_common_name or "").split(",")]
-        # The whole text is allowed too, because a common name may contain commas. Empty parts are ignored.
+        # The unsplit setting is an allowed name too, because a common name may contain commas. Empty parts are ignored.
         self._allowed_common_names = {allowed_common_name, *filter(None, parts)}
         # Name and peer address of every member as the cluster recorded them. Set by the owner.
         self.known_members: Callable[[], Mapping[NodeId, tuple[str, str]]] = dict

@@ -113,7 +113,7 @@ class Link:
                 logger.error("dropped a message to %s: larger than peer_frame_bytes_max", self._peer)
                 statistics.messages_dropped += 1
                 return False
-            # The cluster's limits allow this message, even if it exceeds the whole queue.
+            # The cluster's limits allow a message of this size, so raise the queue's limit to make room for it.
             queue_bytes_max += size_bytes
         if self.queued_bytes + size_bytes > queue_bytes_max:
             statistics.messages_dropped += 1
@@ -204,8 +204,9 @@ class Link:
 
     async def _connect(self) -> "LinkConnection":
         """A connection after its handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
-        # An outdated membership can list two members at one address. A second connection would displace that of the
-        # other link, and the peer would eventually report that this member runs twice.
+        # An outdated membership can list two members at one address. Do not connect if another link already has: the
+        # peer keeps one connection per member, so the two links would keep disconnecting each other. The peer would
+        # then report that this member runs twice.
         if (other := self._owner.link_connected_to(self.statistics.address)) is not None:
             raise ClusterMismatch(self._mismatch(other.answered_name, other.node_id))
         sock = await self._dial()
@@ -225,7 +226,7 @@ class Link:
             sock.close()
             raise
         if cancellation is not None:
-            abort_handshake(sock)  # The task is not cancelled; `abort_handshake` explains why.
+            abort_handshake(sock)  # Cancelling `starting` instead could leave its transport open.
             await asyncio.wait([starting])
             if starting.cancelled() or starting.exception() is not None:
                 sock.close()
@@ -400,7 +401,7 @@ class LinkConnection(asyncio.Protocol):
     # asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport.
+        # Cast instead of using isinstance: uvloop's transports do not derive from asyncio.Transport.
         self.transport = stream = cast(asyncio.Transport, transport)
         self.descriptor = socket_of(stream)
         self._is_encrypted = stream.get_extra_info("sslcontext") is not None
@@ -507,7 +508,7 @@ class PeerTransport:
         self.needed_message_bytes: Callable[[], int] = lambda: 0
         """Returns the message size that the cluster's limits require.
 
-        Such a message passes even if `limits` are lower.
+        A message of that size is allowed even if this member's own `limits` are lower.
         """
         self.settings = settings or LinkSettings()
         self.check_member = check_member
@@ -614,7 +615,7 @@ class PeerTransport:
 
     @property
     def conflicts(self) -> Conflicts:
-        """Second clusters and members that run twice."""
+        """The detected conflicts: another cluster with the same name, or a member that runs twice."""
         return self._listener.conflicts
 
     @property

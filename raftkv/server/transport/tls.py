@@ -123,8 +123,9 @@ class TlsContexts:
             return
         try:
             loaded = self._load()
-            # This member can test only with its own CA file, which may differ from that of the others. So a failed test
-            # counts only if the certificates in use pass it. Expired certificates fail it, so they are always replaced.
+            # Reject new certificates that fail the check only if the current ones pass it. The check can be wrong,
+            # because other members may use another CA file. Expired current certificates fail it, so they are always
+            # replaced.
             if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
                 self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
                 raise ConfigError(reason)
@@ -144,7 +145,7 @@ class TlsContexts:
         self._check_expiry()
 
     def _refusal_if_expired(self, loaded: Loaded) -> str | None:
-        """Check the expiry of the member's own certificate only: a client may not need the others in the file."""
+        """Check the expiry of the member's own certificate only: a client may not need the rest of the chain."""
         path = self.files.cert_file
         return f"clients would refuse {path}: it has expired" if loaded.own_end < self._wall_clock() else None
 
@@ -358,7 +359,7 @@ class TlsHandshakes:
         finally:
             transport.abort()
         if len(self.running) >= max(1, self._handshakes_max()):
-            # Abort the oldest: if new ones were refused, a few handshakes that never end could block the port.
+            # Abort the oldest handshake. If new ones were refused instead, a few stuck handshakes could block the port.
             self._on_refused("too many TLS handshakes at once", host)
             self._abort_oldest()
         sock.setblocking(False)
@@ -415,7 +416,7 @@ class _Accepted(asyncio.Protocol):
 
 
 class _ServerSide(ssl.SSLObject):
-    """Adds the bytes of the alert to the error of a handshake that failed."""
+    """Attaches the unsent TLS alert to the exception of a failed handshake, for `send_alert`."""
 
     _outgoing: ssl.MemoryBIO
 
