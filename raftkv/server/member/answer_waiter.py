@@ -10,7 +10,7 @@ from raftkv.wire.identity import MEMBER
 
 
 class AnswerWaiter:
-    """The ResponseSink (replica/groups.py) of a group with a single command."""
+    """Receives the answer to a request batch (Group) with one command. Implements replica.groups.ResponseSink."""
 
     takes_answers = True
 
@@ -18,7 +18,7 @@ class AnswerWaiter:
         self._answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
     async def answer(self) -> Answer:
-        """The answer, which is not a failure. Raises RaftKVError."""
+        """Wait for the answer. Raises RaftKVError if the command has failed."""
         answer = await self._answered
         if answer[0] == FAILED:
             raise error_of(answer)

@@ -29,7 +29,7 @@ class Answer(enum.Enum):
     """What a member without data has learned about another member."""
 
     EMPTY = enum.auto()  # The peer belongs to no cluster yet.
-    # The peer has data, but may have lost its store, so it cannot tell whether this member had data.
+    # The peer has data, but that does not tell whether this member ever had any: the peer may have lost its store.
     HAS_DATA = enum.auto()
     CLUSTER_EXISTS = enum.auto()  # The peer belongs to a cluster that does not accept this data directory.
     LEADS = enum.auto()  # The peer is the leader, and accepts this member as a founder that has never started before.
@@ -59,7 +59,7 @@ def decide_founding(others: Collection[str], answers: Mapping[str, Answer], with
     if witnesses := sorted(name for name, answer in answers.items() if answer is Answer.CLUSTER_EXISTS):
         return Decision(Action.JOIN, tuple(witnesses))
     if Answer.LEADS in answers.values():
-        # A majority has finished waiting and elected a leader. A founder that has failed since is no reason to wait.
+        # A majority of the founders has already elected a leader, so do not wait for founders that are down.
         return Decision(Action.FOUND)
     silent = {name for name in others if name not in answers and name not in without}
     with_data = {name for name, answer in answers.items() if answer is Answer.HAS_DATA}
@@ -96,7 +96,8 @@ class FoundingWait:
         if hello.node_id in self._others:
             self._cluster_ids[hello.node_id] = hello.cluster_id
         elif hello.cluster_id:
-            # The sender is no founder, so it has joined an existing cluster that lists a member at this address.
+            # The sender has a cluster id but is not in `initial_cluster`. So a cluster already exists, and it lists a
+            # member at this member's address.
             self.on_cluster_found(hello.name)
 
     def on_cluster_found(self, witness: str) -> None:
@@ -104,7 +105,7 @@ class FoundingWait:
         self._witness = witness
 
     def on_leader_message(self, leader: NodeId) -> None:
-        """That member has sent entries or a heartbeat."""
+        """Record that `leader` has sent entries or a heartbeat."""
         self._leader = leader
 
     def decide(self) -> Decision:
@@ -112,7 +113,7 @@ class FoundingWait:
         return decide_founding(self._others.values(), self._answers(), self._without)
 
     def _answers(self) -> dict[str, Answer]:
-        """The current answers. One counts only while its connection is open: a stopped member may return with data."""
+        """Each peer's answer. It counts only while the peer is connected: a stopped peer may return with data."""
         answers = {self._witness: Answer.CLUSTER_EXISTS} if self._witness else {}
         for node_id, link in self._links().items():
             name, code = self._others[node_id], link.refused.code if link.refused else ""

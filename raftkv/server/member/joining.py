@@ -143,11 +143,12 @@ async def join(
 
     A member that has lost its data gets a new id, and only after an operator has removed the old member. With
     `initial_cluster` set, it waits for that. The removal is committed by members that have their data. The new member
-    begins as a learner, and votes once it holds the log. An emptied member that reaches no other member starts as a
-    founder; its peers then refuse its incarnation, and it ends up here too.
+    begins as a learner, and votes once it holds the log. A member that has lost its data and reaches no other member
+    starts as a founder. Its peers then refuse its new incarnation, and it calls this function too.
     """
     assert config.join, "there is a member to ask"
-    # The incarnation is saved before it is sent, so that a crash and restart add one member and not two.
+    # Save the incarnation before sending it. A retry after a crash then sends the same one, and the cluster does not
+    # add a second member.
     incarnation = _load_joining(directory).get("incarnation")
     if incarnation is None:
         incarnation = secrets.randbits(62) or 1
@@ -191,7 +192,7 @@ async def join(
 
 
 def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
-    # A new learner does not affect the quorum. So this error means that there is no quorum now, which may change.
+    # Adding a learner cannot break the quorum. So QuorumWouldBeLost means that there is no quorum now: retry.
     if isinstance(refusal, QuorumWouldBeLost):
         return False
     if isinstance(refusal, MembershipRefused) and config.initial_cluster:
@@ -250,7 +251,7 @@ async def _find_cluster(config: DaemonConfig) -> str:
 
 
 async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
-    """Whether an operator has added this removed member again: there is a record of it that has never started."""
+    """Whether an operator has added this removed member again: the cluster lists it under a new, unused id."""
     for address in config.join:
         if (answer := await probe(address, config, [MEMBERS])) is None:
             continue
@@ -279,7 +280,7 @@ async def probe(address: str, config: DaemonConfig, command: Command | None = No
 
 
 def is_second_cluster(answer: Answer) -> bool:
-    """Whether this is the refusal of a member that has found another cluster with its name (second_cluster.py)."""
+    """Whether the answer says that its sender has found a second cluster with the same name (second_cluster.py)."""
     return answer[0] != OK and error_of(answer).message.startswith(SECOND_CLUSTER)
 
 

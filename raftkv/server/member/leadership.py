@@ -193,10 +193,10 @@ class Leadership:
             await asyncio.sleep(TRANSFER_POLL_SECONDS)
 
     async def drain(self, deadline: float) -> None:
-        """Refuse new requests, and wait for the answers to those in progress. Follows the transfer at shutdown."""
+        """Refuse new requests, and wait until those in progress are answered. Call it after `transfer_before_stop`."""
         self._service.begin_shutdown()
         # Followers that do not know the new leader yet still forward to this member. Stay briefly to refuse their
-        # requests, so that they know that nothing was done.
+        # requests, so that they know that the requests were not executed.
         polls_left = POST_TRANSFER_POLLS if self._has_transferred else 0
         while self._now() < deadline and not self._is_stopped() and (polls_left > 0 or not self._service.is_idle):
             polls_left -= 1

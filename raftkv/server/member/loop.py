@@ -1,9 +1,9 @@
 """Runs one member's Replica in the asyncio event loop: ticks, events and errors.
 
-Events (messages, requests, completed saves and commits, ticks) only schedule work in the RunQueue. One turn per
-iteration of the event loop does that work, so everything that arrived together forms one batch. A single event on an
-idle member gets its turn at once. An error in the core stops the member, because a replica that broke an invariant must
-not vote.
+Events (messages, requests, completed saves and commits, ticks) only schedule work in the RunQueue. A turn (one call of
+`Replica.turn`) does that work once per event loop iteration, so everything that arrived together forms one batch. On an
+idle member, the turn runs at once. An error in the core stops the member, because a replica that broke an invariant
+must not vote.
 """
 
 import asyncio
@@ -38,7 +38,8 @@ log = logging.getLogger("raftkv.loop")
 
 HOUSEKEEPING_TICKS = 20  # half a second at 25 ms
 MEMORY_TICKS = 4
-FIRST_ELECTION_CHECK_SECONDS = 0.05  # The first election begins one heartbeat after the first connection.
+# `before_first_election` is called again this long (one heartbeat) after a peer has connected.
+FIRST_ELECTION_CHECK_SECONDS = 0.05
 
 
 # CLOCK_BOOTTIME also advances while the machine is suspended, unlike Linux's CLOCK_MONOTONIC. So a leader that resumes
@@ -69,7 +70,7 @@ class PeerNetwork:
         self.transport: PeerTransport | None = None
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send now instead of in the next loop iteration, before the journal's thread takes the GIL."""
+        """Send at once. Waiting for the next loop iteration would let the journal's thread take the GIL first."""
         if self.transport is not None:
             self.transport.send(messages, at_once=True)
 
@@ -134,9 +135,10 @@ class ReplicaLoop:
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
-        # This callback may end `founding`, or stop this member.
+        # This callback checks whether the cluster may be bootstrapped. It may clear `founding`, or stop this member.
         self.before_first_election: Callable[[], None] = lambda: None
-        self.founding: FoundingWait | None = None  # While this is set, the core gets neither ticks nor messages.
+        # This is set while the member waits for the other initial members. The core then gets no ticks or messages.
+        self.founding: FoundingWait | None = None
         self.may_elect = True  # While this is False, the core gets no ticks.
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
@@ -161,12 +163,12 @@ class ReplicaLoop:
         self._run_queue.schedule()
 
     def stop(self) -> None:
-        """Stop ticks and turns."""
+        """Stop the ticks and all processing of events."""
         self._stopped = True
         if self._tick_handle is not None:
             self._tick_handle.cancel()
 
-    # Events. Each one only updates state; the turn at the end of the iteration acts on it.
+    # Events. Each one only updates state; `_turn` does the resulting work at the end of the loop iteration.
 
     def _wake(self) -> None:
         if not self._run_queue.is_awake and not self._stopped:
@@ -177,8 +179,8 @@ class ReplicaLoop:
         """Handle all messages of one read from a peer's socket."""
         if self._stopped or (self.founding is not None and not self._ends_waiting(self.founding, messages)):
             return
-        # If a turn is already scheduled, it handles these messages too. Otherwise the turn runs at the end of this
-        # method, which saves a loop iteration.
+        # If a call of `_turn` is already scheduled, it does the work that these messages cause. Otherwise this method
+        # calls `_turn` itself, which saves a loop iteration.
         run_queue = self._run_queue
         was_idle, run_queue.is_awake = not run_queue.is_awake, True
         try:
@@ -266,7 +268,7 @@ class ReplicaLoop:
         self._replica.on_snapshot_installed(meta, ok=ok)
 
     def on_space(self, error: NoSpace | None) -> None:
-        """A save waits because the disk is full. With None, that save has completed."""
+        """The journal calls this with the error when its disk is full, and with None when it can save again."""
         self._waiting_for_space = error
         self._check_resources()
 
@@ -291,7 +293,7 @@ class ReplicaLoop:
         return [f"{fatal.code}: {fatal.message}" for fatal in (fatal,) if fatal is not None] + self.divergence.errors()
 
     def _on_unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Handle an error in a callback outside a turn.
+        """Handle an exception that an event loop callback did not catch.
 
         asyncio would only log it, but a broken invariant must stop the member.
         """
@@ -307,7 +309,7 @@ class ReplicaLoop:
     # One iteration.
 
     def _turn(self) -> None:
-        """Run one turn. Schedule another if work is left, for example because the sync has committed entries."""
+        """Do the replica's pending work. Run again if work is left, such as entries that the log sync has committed."""
         if self._stopped:
             return
         try:
@@ -340,8 +342,8 @@ class ReplicaLoop:
         try:
             self._storage.commit_if_due(self._journal.durable_index)
             if self._ticks % HOUSEKEEPING_TICKS == 0:
-                # Housekeeping runs before the core's tick. That tick may create heartbeats each time, and the log is
-                # not compacted while effects are pending.
+                # Housekeeping must run before the core's tick. Every tick may queue heartbeats, and log compaction is
+                # skipped while the core has pending output.
                 self._housekeeping()
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
@@ -365,7 +367,7 @@ class ReplicaLoop:
         self.on_housekeeping()
 
     def _check_resources(self) -> None:
-        """Refuse client writes while there is still room for elections and a transfer of leadership."""
+        """Refuse client writes when disk or memory runs short, so that room remains for elections and transfers."""
         full: RaftKVError | None = self._waiting_for_space or self._storage.full
         if full is None and not self._journal.has_space:
             full = NoSpace(
@@ -409,7 +411,7 @@ class ReplicaLoop:
             log.warning("accepting reads again")
 
     def _check_quota(self) -> None:
-        """The quota alarm concerns the whole cluster, so every member logs it."""
+        """Log changes of the quota alarm. Every member does so, because the alarm affects the whole cluster."""
         full = self._storage.store.full_members
         if full == self._over_quota:
             return

@@ -119,7 +119,7 @@ class Member:
             self._cluster_search.cancel()
 
     def housekeeping(self, is_ready: Callable[[], bool]) -> None:
-        """The periodic work of the parts. `is_ready`: whether clients may use this member. Raises DiskFailure."""
+        """Do the member's periodic work. `is_ready`: whether clients may use this member. Raises DiskFailure."""
         self._check_files()
         if self.founding is None:
             self._quorum.report_changes()
@@ -219,7 +219,7 @@ class Member:
         self.replica_loop.before_first_election = self._check_founding
 
     def _make_maintenance(self, wal: Wal) -> None:
-        """The parts that copy, rewrite and watch the member's files."""
+        """Create the parts for backups, defragmentation and the detection of lost files."""
         storage, journal, directory = self.storage, self.journal, self.directory
         self.backups = Backups(
             storage, directory.snapshots_path, loop=self._loop, journal_durable_index=lambda: journal.durable_index
@@ -356,7 +356,7 @@ class Member:
         self.journal.check_files_if_idle()
 
     def _care_for_data(self, is_ready: Callable[[], bool]) -> None:
-        """Save what a later repair needs, and clean up after an earlier repair."""
+        """Save the cluster id for a later repair, and clean up the damaged files of an earlier repair."""
         cluster_id, path = self.storage.store.cluster_id, self.directory.path
         if cluster_id and not self.membership.cluster_id:
             # Save the cluster id outside the store, so that the member still recognizes its cluster if it loses the
@@ -367,7 +367,8 @@ class Member:
         if not self._is_whole and is_ready():
             self._is_whole = True
             self.storage.snapshot_thread.submit(on_whole, path)
-        # The leader is sending a store, so the damaged one is not the last copy.
+        # The leader's snapshot needs disk space. A damaged store may be given up for it, because the leader has the
+        # data.
         if self.storage.lacks_room_for_snapshot:
             self.storage.snapshot_thread.submit(self.storage.put_damaged_store_aside)
         is_full = isinstance(self.service.write_block, NoSpace) and self._is_whole

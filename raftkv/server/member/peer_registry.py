@@ -81,10 +81,11 @@ class PeerRegistry:
             message = f"{not_a_member}, and does not know its cluster id yet"
         elif node_id in known or (hello.cluster_id and cluster_id):
             name = known[node_id][0] if node_id in known else hello.name
-            # Prefer the incarnation in the log, which a member has even if this peer has never connected to it.
+            # Prefer the incarnation from the replicated member list: it is known even if the peer never connected here.
             expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
             if expected is None:
-                # A waiting founder has counted no vote of this peer, so the peer may return with its real volume.
+                # While this member waits to bootstrap, it has counted no vote of the peer. So the peer's incarnation
+                # may still change, for example if it first started without its volume.
                 may_change = self.founding is not None
                 expected = self._incarnations.first_seen(node_id, name, hello.incarnation, may_change=may_change)
             if hello.incarnation == expected:
@@ -120,9 +121,9 @@ class PeerRegistry:
     def _has_older_data(self, foreign: Hello) -> bool:
         """Whether the peer has the data of an older cluster.
 
-        That is so if this cluster was founded empty, without the peer, at an address where the peer's cluster has a
-        member. If the peer has ever run in this cluster, its directory was swapped since, and it is unknown which data
-        is older.
+        The peer connects here, so its cluster has a member at this address. That cluster is older if this one was
+        bootstrapped empty and without the peer. If the peer has ever run in this cluster, its data directory was
+        swapped later, and it is unknown which data is older.
         """
         store = self._storage.store
         has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
@@ -151,7 +152,7 @@ class PeerRegistry:
         self.check_refusals(peers)
 
     def _addresses(self, removed: Collection[NodeId]) -> dict[NodeId, str]:
-        """The recorded peer addresses, with one member per address: two links to one process would displace each other.
+        """The recorded peer addresses, one member per address: two links to one process would disconnect each other.
 
         Two members share an address after a mistake in initial_cluster, or when one has replaced the other.
         """
@@ -159,7 +160,7 @@ class PeerRegistry:
         _, own_address = known.get(self._membership.node_id, ("", ""))
         found = [(node_id, address) for node_id, (_, address) in known.items() if node_id not in removed]
         if self._membership.ids:
-            # The list from the join is newer than the log that this member is still receiving, so it wins.
+            # Prefer the member list received at the join: it is newer than the log that is still being replicated.
             found.reverse()
         by_address = {address: node_id for node_id, address in found if address not in ("", own_address)}
         return {node_id: address for address, node_id in by_address.items()}

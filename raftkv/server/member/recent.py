@@ -22,7 +22,7 @@ TIMES_SENT_MAX: Final = 512
 
 
 class Sample(NamedTuple):
-    """One step. Rates are per second, latencies the 99th percentile in ms; None if nothing was measured."""
+    """Measurements of STEP_S seconds. Rates are per second. Latencies are the p99 in ms, or None without data."""
 
     writes: float
     reads: float
@@ -31,7 +31,7 @@ class Sample(NamedTuple):
 
 
 class RecentSamples:
-    """The samples of the last steps. Step N begins at Unix time N * STEP_S, so the steps of all members line up."""
+    """One sample per interval (step). Step N begins at Unix time N * STEP_S, so the steps of all members line up."""
 
     def __init__(self, counters: Counters, stats: StoreStats) -> None:
         self._stats = stats
@@ -58,7 +58,7 @@ class RecentSamples:
         self._counts, self._step, self._started_at = counts, step, now
 
     def rows(self) -> list[list[float | None]]:
-        """The steps that are kept, oldest first: number, then the fields of the sample."""
+        """One row per sample, oldest first: the number of its time interval, then its fields."""
         return [[step, *sample] for step, sample in self._samples]
 
     def fsync_ms(self) -> float | None:
@@ -103,7 +103,7 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> fl
 class RevisionTimes:
     """Records when this member applied each revision.
 
-    Recent times are precise to half a second. Older ones are thinned out to TIMES_PRECISION of their age.
+    Recent times are precise to half a second. An older time may be off by TIMES_PRECISION times its age.
     """
 
     def __init__(self) -> None:

@@ -23,8 +23,8 @@ from raftkv.wire.protocol import SECOND_CLUSTER
 def known_addresses(config: DaemonConfig, directory: Path) -> list[str]:
     """The addresses at which the clients of this member expect other members of its cluster."""
     former = load_former_addresses(directory)
-    # A copy at a new address, such as a test of a backup, takes no clients from the original cluster. It therefore does
-    # not probe the former addresses.
+    # A member restored at a new address, for example to test a backup, gets no clients of the original cluster. So it
+    # does not probe that cluster's addresses.
     known = [*config.join, *(former if config.advertise in former else ())]
     return [address for address in dict.fromkeys(known) if address not in (config.advertise, *config.listen)]
 
@@ -49,8 +49,8 @@ async def find_second_cluster(
             return False
         if answer[0] != OK:
             return not is_serving and is_second_cluster(answer)
-        # Once this member serves, it stops only for a cluster that has a leader. A member that starts later stops
-        # itself.
+        # Once this member serves, it stops only if the other cluster has a leader. A member without a leader is still
+        # starting, and stops itself when it finds this one.
         hello = answer[1]
         return hello.get("cluster_id", 0) not in (0, cluster_id) and (not is_serving or bool(hello.get("leader")))
 

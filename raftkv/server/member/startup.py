@@ -4,8 +4,8 @@ Usually the store is behind the log, and the missing entries are applied again. 
 if the process ended after a received snapshot was installed, but before the log recorded it. Then the log continues
 from the snapshot.
 
-A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can give it
-what it lacks. Otherwise it stops before it has changed anything.
+A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can send it
+the missing data. Otherwise it stops before it has changed anything.
 """
 
 import logging
@@ -68,7 +68,8 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    # Decide by the store's index, as `damage.remains` does. The start index of the new log could give another result.
+    # Use the store's applied index, as `damage.remains` did above. The start index of the repaired log could give a
+    # different answer.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
     if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
@@ -111,7 +112,7 @@ def _open_log(
             wal.keep_configuration(configuration)
         # If entries may be lost, the damaged log stays until the core has something to save. That happens only after
         # another member has won a pre-vote without this one. If nothing is lost, the new log is written now, because
-        # the last frame that was read may not be durable.
+        # the last log record that was read may not be durable.
         if recovered.damage is not None and not may_lose_entries:
             wal.sync()
     except Exception:
