@@ -66,7 +66,7 @@ class LongRanges:
 
 
 def _should_add(wanted: KeptRange, kept: Sequence[KeptRange]) -> bool:
-    """Whether the range is missing and would evict no other. With evictions, members would swap ranges forever."""
+    """Whether the range lacks an index here and fits. If it evicted another, members would swap ranges forever."""
     sizes = [wanted.keys]
     for own in kept:
         if (own.start, own.end) == (wanted.start, wanted.end):

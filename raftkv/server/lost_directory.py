@@ -79,7 +79,7 @@ async def _try_to_save(member: Member) -> tuple[str, Path | None]:
 
 
 async def _commit(member: Member) -> None:
-    """Commit all that was applied, which includes every write that this member has answered. Raises NoSpace."""
+    """Commit the store, so that its file has every write that this member has answered. Raises NoSpace."""
     storage, loop = member.storage, asyncio.get_running_loop()
     while storage.is_committing:
         await asyncio.sleep(POLL_SECONDS)

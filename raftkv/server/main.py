@@ -125,7 +125,7 @@ def _exit(code: int) -> NoReturn:
 
 
 def _finish_log() -> None:
-    """Write the last lines, unless the reader of the log has stopped."""
+    """Flush the queued log output, unless the program that reads it has stopped reading."""
     audit_log.end_periods()
     drain_output()
 
@@ -201,7 +201,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
-        # A removed member starts again, too: it may have been added again while it was down.
+        # The loop also restarts a removed member, because it may have been added again while it was down.
         if member.rejected.done():
             forget_membership(directory, membership)
 
@@ -220,7 +220,7 @@ async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
 
 async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:
     """Open the member. If it has data, wait for space on a disk that is too full to open it."""
-    # The seed comes from the system, because members with the same election timeouts would split the vote.
+    # Each member needs its own random seed. Members with the same election timeouts would split the vote.
     source = random.Random(secrets.randbits(128))
     said, store_damage = "", take_store_damage()
     while True:

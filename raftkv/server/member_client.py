@@ -24,7 +24,7 @@ TIMEOUT_S: Final = 5.0
 
 
 class _GroupWaiter(AnswerWaiter):
-    """Waits for the answers of a whole group."""
+    """Waits for the answers to all requests of a `Group` (a batch of requests)."""
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         self.set_answer([OK, *answers])
@@ -104,7 +104,7 @@ class MemberEngine:
         }
 
     def _lease_without_leader(self, command: Command) -> Answer:
-        """Answer LEASE_TTL locally. Leases do not expire without a leader, so each has at least its replicated time."""
+        """Answer LEASE_TTL locally. Without a leader, a lease keeps at least the remaining time in the log."""
         self._api.service.access.check(command, *self._caller)
         lease = self._api.view.leases.get(command[2])
         if lease is None:

@@ -61,11 +61,11 @@ class Lost(NamedTuple):
     owner: str | bytes
     since_s: float
     cursor: str = ""
-    """Where the next step through the waiting jobs begins."""
+    """The position at which the scan of the queue's waiting jobs continues."""
 
 
 class LostKeys:
-    """The lost keys to check. Their owners take turns, so that one with many keys does not delay the others."""
+    """The keys deleted with their lease. They are checked round-robin by owner, so no owner delays the others."""
 
     def __init__(self) -> None:
         self._by_owner: OrderedDict[str | bytes, OrderedDict[bytes, Lost]] = OrderedDict()
@@ -80,7 +80,7 @@ class LostKeys:
         self._count += keys.pop(lost.key, None) is None
         keys[lost.key] = lost
         if self._count > KEYS_MAX and len(keys) > KEYS_MAX // (2 * len(self._by_owner)):
-            # This happens only with very many owners. The next owner in turn then drops a key.
+            # The new key is its owner's only one if there are very many owners. Then the next owner drops a key.
             is_only_key = len(keys) == 1
             self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
 
@@ -88,7 +88,7 @@ class LostKeys:
         return lost.key in self._by_owner.get(lost.owner, ())
 
     def take(self) -> Lost:
-        """The oldest key of the owner whose turn it is."""
+        """Remove and return the oldest key of the next owner in round-robin order."""
         owner = next(iter(self._by_owner))
         self._by_owner.move_to_end(owner)
         return self._take_from(owner)
@@ -138,7 +138,7 @@ class JobUpkeep:
         self._client: MemberClient | None = None
 
     def tick(self) -> None:
-        """Collect the lost keys and, on the leader, start handling them. Call this several times a second."""
+        """Collect the keys deleted with their lease; the leader handles them. Call this several times a second."""
         loop = asyncio.get_running_loop()
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
@@ -240,7 +240,8 @@ class JobUpkeep:
 
     async def _reconcile_next(self) -> bool:
         """Handle the next lost key. Returns False if that failed and is retried later."""
-        lost = self._lost.take()  # The key is taken first, because it may be lost again while it is handled.
+        # The key is removed first, so that a new deletion during the handling queues it again.
+        lost = self._lost.take()
         key = lost.key
         try:
             if key.endswith(b"/"):
@@ -259,7 +260,7 @@ class JobUpkeep:
         return True
 
     async def _take_step(self, lost: Lost) -> None:
-        """One step through the delays or the waiting jobs of a queue. The next step waits for its turn."""
+        """Check a queue's cron jobs, or one batch of its delayed or waiting jobs. The next batch is queued."""
         table = _CRON if lost.key.endswith(_CRON) else lost.key[-2:]
         prefix = lost.key.removesuffix(table)
         if (upkeep := await self._upkeep_of(prefix, b"")) is None:
@@ -277,7 +278,7 @@ class JobUpkeep:
             if cursor and lost not in self._lost:
                 self._lost.add(lost._replace(cursor=cursor))
             return
-        # This retry time stays if the next call raises a permanent error.
+        # If `queue_indexed` raises a permanent error, the queue is checked again at this time.
         self._due[prefix] = self._now() + DAMAGED_RETRY_S
         wait_s = (await upkeep.queue_indexed()).wait_s
         self._due.pop(prefix, None)
@@ -287,7 +288,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """Handle a lost key for one queue and one job that it may belong to."""
+        """Check the job or item `name` of the queue at `prefix`, after `key` was deleted with its lease."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
@@ -330,8 +331,8 @@ class JobUpkeep:
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
         """The Upkeep of one queue, or None if the prefix is not known to be a queue."""
-        # Each queue has a counter key. Checking it first spares members without queues from importing the recipes,
-        # which is slow enough to need a thread.
+        # Each queue has a counter key. It is checked first, so that a member without queues never imports the recipes.
+        # That import is slow, so it runs in a thread.
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:

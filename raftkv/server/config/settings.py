@@ -31,7 +31,7 @@ LIMITS_PREFIX: Final = "limits."
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row. `name` is the key in the file; flag and variable are derived from it. Limits have no flags."""
+    """One setting. `name` is its key in the TOML file; its flag and variable follow from it. Limits have no flags."""
 
     name: str
     read: Callable[[Any], Any]

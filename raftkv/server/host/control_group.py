@@ -80,7 +80,7 @@ def read_memory_used(folder: str, read: Read = read_text) -> int:
     """The bytes that all processes of the group use, without the memory that the kernel can reclaim."""
     used_bytes = _number(read(f"{folder}/memory.current") or read(f"{folder}/memory.usage_in_bytes")) or 0
     counts = _counts(read(f"{folder}/memory.stat"))
-    # In v1, only the counters that begin with total_ include child groups, as the usage does.
+    # In v1, the usage includes child cgroups, and only the counters that begin with total_ do so too.
     return used_bytes - sum(counts.get(f"total_{name}", counts.get(name, 0)) for name in _RECLAIMABLE)
 
 

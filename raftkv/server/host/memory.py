@@ -45,7 +45,7 @@ class MemoryTrimmer:
     def tick(self, connections: int, overlay_bytes: int, *, is_short: bool = False) -> None:
         """Call this twice a second with the current usage.
 
-        With `is_short`, memory is short and trimming always pays.
+        With `is_short`, memory is short, so it is trimmed even if little was freed.
         """
         used_bytes = connections * CONNECTION_BYTES + overlay_bytes
         self._peak_bytes = max(self._peak_bytes, used_bytes)

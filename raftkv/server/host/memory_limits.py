@@ -21,8 +21,8 @@ CHECKS_PER_LIMIT: Final = 100
 def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
     """The limits with smaller buffers where these could fill the memory that is left at the start.
 
-    Each buffer gets its own share, because they are rarely all full at once. One request and one peer message always
-    fit.
+    The buffers' fractions of `left_bytes` are chosen separately, because they are rarely all full at once. One request
+    and one peer message always fit.
     """
 
     def share(bytes_max: int, parts: int, bytes_min: int) -> int:

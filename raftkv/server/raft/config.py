@@ -57,7 +57,7 @@ class SavedState:
     # The configuration at log_start_index, or the initial one. Newer configurations are in `entries`.
     configuration: Configuration
     applied_index: Index = 0  # The last index that is durable in the state machine. It is at least log_start_index.
-    # If not 0, the log may lack entries that this member acknowledged. All of them have a term below this one.
+    # If not 0, the log was damaged and may lack acknowledged entries. Their terms are all below this term.
     lacks_before: Term = 0
     # The state machine is lost, and the log is compacted, so replaying it cannot rebuild the state.
     lacks_store: bool = False

@@ -131,7 +131,7 @@ def adopt_latest(state: "State") -> None:
     state.has_effects = True
     if not state.is_leader:
         return
-    # The members that granted the lease may no longer be a majority. The next round renews it (6.4.1).
+    # The members that granted the lease may no longer be a majority. The next heartbeat round renews the lease (6.4.1).
     state.reads.lease_until_ms = 0
     members = configuration.members()
     for node_id in [peer for peer in state.progress if peer not in members]:

@@ -68,8 +68,8 @@ def _answer_older_term(state: State, message: Message) -> bool:
     source = message.source
     kind = type(message)
     if kind in FROM_LEADERS:
-        # Needed if this member's term is ahead of a working leader: with check-quorum its vote requests are ignored, so
-        # only this answer makes the leader step down and lets the cluster agree on a term.
+        # This member's term may be ahead of a working leader's. With check-quorum, the others ignore its vote requests.
+        # So only this answer makes the leader step down, which lets the cluster agree on a term.
         state.trace("rejected a message of %(peer)s: its term is older than %(term)d", peer=source, term=state.term)
         state.answer(AppendEntriesResponse(state.term, state.node_id, source, 0, rejected=True))
     elif isinstance(message, RequestVote):
@@ -271,7 +271,7 @@ def _answer_early_pre_vote(state: State) -> None:
 def _turn_after_leader(state: State, leader: NodeId) -> int:
     """The number of voters between the leader and this member in a ring of ids.
 
-    The ring starts after the leader, so the leader before that one, whose log may lag, gets a late turn.
+    Followers campaign in this order. The previous leader, whose log may lag, usually comes late in it.
     """
 
     def distance(node_id: NodeId) -> tuple[bool, NodeId]:

@@ -19,7 +19,7 @@ ENTRY_OVERHEAD_BYTES: Final = 24
 
 
 def entry_bytes(entry: Entry) -> int:
-    """The size that counts against the limits on messages and windows."""
+    """The size of an entry, as counted for the limits on message size and on bytes in flight."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 

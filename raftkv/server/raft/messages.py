@@ -42,7 +42,7 @@ class HardState:
 
 
 NO_SNAPSHOT = 0
-"""The id that names no snapshot. A follower that has lost its store sends it after a heartbeat to request one."""
+"""A reserved snapshot id. A follower that has lost its store sends this id to request a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -175,7 +175,7 @@ class Raft(State):
         election.begin_shutdown(self)
 
     def compact(self, index: Index) -> None:
-        """Drop the log up to `index`, or as far as is allowed. `log.start_index` shows the result."""
+        """Drop the log up to `index`, except for entries that are still needed. `log.start_index` shows the result."""
         snapshot.compact(self, index)
 
     def offer_snapshot(self, meta: SnapshotMeta) -> None:
@@ -293,7 +293,7 @@ class Raft(State):
 
     @property
     def snapshot_in_use(self) -> bool:
-        """Whether a follower is being sent the offered snapshot; compaction stops at it."""
+        """Whether a follower is being sent the offered snapshot. Compaction then keeps the entries after it."""
         return snapshot.is_in_use(self)
 
     def compactable_index(self, *, retained_entries_max: int, retained_bytes_max: int) -> Index:

@@ -54,7 +54,8 @@ class SnapshotTransfer:
     snapshot: SnapshotMeta
     acked_offset: int = 0  # The follower has all bytes before this offset.
     requested_offset: int = 0  # The caller was asked to send all bytes before this offset.
-    # The number of rewinds in this tick. It is limited, because late answers would otherwise multiply the chunks.
+    # How often sending went back to an earlier offset in this tick. It is limited, because each late answer would
+    # otherwise cause chunks to be sent again.
     rewinds: int = 0
     active_tick: int = 0  # The last tick at which a chunk was sent or acknowledged.
     refusals: int = 0  # How often the follower received the whole snapshot, found it damaged and started over.

@@ -111,7 +111,7 @@ def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
 
 
 def flush(state: "State") -> None:
-    """End a batch. A leader starts a round for the waiting reads; a follower sends one ReadIndex for all its reads."""
+    """End a batch of inputs. For all waiting reads, a leader starts one round, and a follower sends one ReadIndex."""
     reads = state.reads
     if state.is_leader:
         if reads.waiting and not reads.in_flight and state.committed_in_term:
@@ -148,7 +148,7 @@ def start_round(state: "State", peers: Iterable[NodeId], digest: tuple[Index, in
 
 
 def on_round_answered(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
-    """A follower of this term answered a round, and with it all rounds before."""
+    """Record a follower's answer to a heartbeat round. The answer also counts for all earlier rounds."""
     assert message.read_round <= state.reads.last_round, "only rounds that were sent are answered (6.4)"
     if message.read_round <= progress.acked_round:
         return
@@ -226,7 +226,7 @@ def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse
     worth_ms = message.promise_ms * (100 - state.config.clock_drift_percent_max) // 100
     progress.lease_until_ms = max(progress.lease_until_ms, sent_ms + worth_ms)
     ends = {peer: other.lease_until_ms for peer, other in state.progress.items()}
-    # The leader counts with the latest promise, so a single voter needs only a learner's promise.
+    # The leader's own value is the latest promise of any follower. So a single voter gets a lease from a learner.
     ends[state.node_id] = max(ends.values())
     reads.lease_until_ms = joint_value(state.configuration, ends)
     assert reads.lease_until_ms < UNBOUNDED, "a lease rests on another member's promise (6.4.1)"

@@ -144,7 +144,7 @@ def on_append_entries_response(state: State, message: AppendEntriesResponse) -> 
 
 
 def _on_rejected(state: State, progress: Progress, message: AppendEntriesResponse) -> None:
-    """Go back to where the logs can still agree: at most one round trip per term of either log (3.5)."""
+    """Probe again at the last index where the logs may agree. Each round trip skips a whole term (3.5)."""
     if progress.is_stale_rejection(message.match_index):
         return
     hint_index = state.log.last_index_not_after(message.hint_index, message.hint_term)
@@ -234,7 +234,7 @@ def on_peer_unreachable(state: State, peer: NodeId) -> None:
 
 
 def on_append_entries(state: State, message: AppendEntries) -> None:
-    """Check, replace what conflicts, append, and acknowledge once it is durable (figure 3.1, 3.5)."""
+    """Check the previous entry, replace conflicting entries, append, and acknowledge when durable (figure 3.1, 3.5)."""
     state.follow(message.source)
     log = state.log
     previous_index, entries = message.previous_index, message.entries
@@ -295,7 +295,7 @@ def _append_new(state: State, entries: list[Entry]) -> None:
 
 
 def _reject(state: State, message: AppendEntries) -> None:
-    """Reject an append, with a hint where the logs may agree. No entry with a term above `previous_term` can (3.5)."""
+    """Reject an append. The hint skips entries with a term above `previous_term`, as they cannot match (3.5)."""
     assert message.previous_index > state.commit_index, "a leader's log holds every committed entry (3.6.3)"
     log = state.log
     hint_index = log.last_index_not_after(min(message.previous_index, log.last_index), message.previous_term)

@@ -35,7 +35,7 @@ def compact(state: "State", index: Index) -> None:
         if state.log.held_bytes <= state.limits.log_held_bytes_max:
             index = needed_after
         else:
-            withdraw(state)  # Its receivers could no longer get the entries that follow the snapshot.
+            withdraw(state)  # The offered snapshot is useless once the entries after it are compacted.
             for progress in state.progress.values():
                 progress.catch_up_index = 0
     if index > state.log.start_index:
@@ -67,7 +67,7 @@ def is_in_use(state: "State") -> bool:
 
 
 def offer(state: "State", meta: SnapshotMeta) -> None:
-    """The caller holds this snapshot ready; transfers of an older one start over with it."""
+    """Record that the caller has a new snapshot to send. Transfers of an older snapshot restart with the new one."""
     state.offered_snapshot = meta
     state.snapshot_wanted = False
     state.has_effects = True
@@ -118,7 +118,7 @@ def _want_snapshot(state: "State") -> None:
 
 
 def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Request chunks up to the window and the budget. An empty snapshot takes one chunk, which marks its end."""
+    """Request chunks within the in-flight limit and this tick's byte budget. An empty snapshot takes one chunk."""
     chunk_bytes = state.limits.snapshot_chunk_bytes
     is_bounded = state.config.snapshot_bytes_per_tick > 0
     end = min(
@@ -270,8 +270,8 @@ def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
         state.effects.received_chunks.append(message)
         state.has_effects = True
         return
-    # A log that holds the snapshot's last entry holds everything that it covers (3.5, Log Matching), and that is
-    # committed.
+    # This log has the snapshot's last entry, so it has all earlier entries too (3.5, Log Matching). They are committed,
+    # because a snapshot covers only committed entries.
     state.commit_to(meta.index)
     state.answer(_installed(state, message.source, meta), meta.index)
 

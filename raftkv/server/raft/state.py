@@ -159,7 +159,7 @@ class State:
             # (3.8).
             self.term, self.vote = self.log.last_term, NO_NODE
             self.has_effects = True
-        # The saved commit index is a hint (3.8): a torn tail may have taken the entries that it counted.
+        # The saved commit index is only a hint (3.8). It may point past the end of a log whose last write was torn.
         self.commit_index: Index = max(saved.applied_index, min(saved.hard_state.commit, self.log.last_index))
         # `lacks_before` is set if the log was damaged. This member may then lack entries that it acknowledged, so its
         # vote could elect a leader without them (3.6.1). Recovery has moved it to a term in which it never took part.

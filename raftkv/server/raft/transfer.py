@@ -109,8 +109,8 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
     }
     best = max(ranks.values())
     equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
-    # In an idle cluster all voters rank equally, so the choice rotates with the term. Members are often restarted in
-    # the order of their names, and the smallest id would each time be the next to stop.
+    # In an idle cluster all voters rank equally, so the choice rotates with the term. Always choosing the smallest id
+    # would be bad in a rolling restart, where that member is often the next to stop.
     return equal[(state.term - 1) % len(equal)]
 
 

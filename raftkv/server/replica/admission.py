@@ -1,7 +1,8 @@
-"""How many requests may be in progress on a member, and how far writes that end work may exceed the quota.
+"""Limits on the requests in progress on a member, and on how far RESERVED writes may exceed the quota.
 
-The counts include the requests that have just arrived, so a limit is never exceeded. A group is refused as a whole. A
-client that sends more than the limit at once still succeeds, because it retries each request after its own delay.
+The counts include the requests that have just arrived, so a limit is never exceeded. A batch of requests is refused
+whole. A client that sends more than the limit at once still succeeds, because it retries each request after its own
+delay.
 """
 
 from typing import Final
@@ -12,7 +13,11 @@ from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
-"""The reserve for RESERVED writes: this much above the quota of the store or a role, and this part of `leases_max`."""
+"""Headroom for RESERVED writes, which finish work or take locks.
+
+They may exceed the quota of the store or of a role by this percentage. This percentage of `leases_max` is kept for
+them.
+"""
 
 
 def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloaded | None:
@@ -25,7 +30,7 @@ def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloa
 
 
 def refusal_of_user(limits: Limits, queue: WriteQueue, user: str, commands: int, size_bytes: int) -> Overloaded | None:
-    """The error if the user has used up its share of pending writes. `commands` and `size_bytes` total all users."""
+    """The error if this user has too many of the pending writes. `commands` and `size_bytes` count all users."""
     own, limit = queue.commands_by_user.of(user), limits.pending_writes_max
     what, name = "queued writes", "pending_writes_max"
     if not is_over_share(own, limit - commands):
@@ -43,9 +48,9 @@ def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:
 
 
 def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
-    """The error for RESERVED if a store of this size has used up the reserve above its quota."""
-    # Ordinary writes can exceed the quota too, by the size of the overlay, because the store counts only the writes
-    # that it has committed.
+    """The error for a RESERVED write if the store exceeds its quota by more than RESERVE_PERCENT."""
+    # The store's size does not include the overlay (applied writes that are not on disk yet). So even ordinary writes
+    # can exceed the quota by the size of the overlay.
     bytes_max = limits.quota_bytes * (100 + RESERVE_PERCENT) // 100 + limits.overlay_bytes_max
     if used_bytes <= bytes_max:
         return None

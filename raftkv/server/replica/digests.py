@@ -19,7 +19,7 @@ from raftkv.server.raft.messages import Configuration
 from raftkv.server.raft.quorum import has_quorum
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
-# Per member. This covers 1.5 seconds of heartbeats, so that lagging members can be compared.
+# The leader keeps this many digest reports per member: 1.5 seconds' worth, so that lagging members can be compared.
 REPORTS_KEPT_MAX: Final = 16
 
 
@@ -120,7 +120,7 @@ class Digests:
             self.mismatches[reported.source] = Mismatch(reported.index, reported.digest, own)
 
     def _set_claim(self, index: Index, digest: int) -> None:
-        """Keep one claim until it is compared: replacing it would postpone the comparison forever on a slow member."""
+        """Remember a quorum's digest, unless one is waiting. A slow member would never reach an ever newer index."""
         if index > self.agreed_index and self._claim is None:
             self._claim = (index, digest)
 
@@ -152,7 +152,7 @@ class Digests:
             self.mismatches.pop(node_id, None)
 
     def _find_agreement(self, node_id: NodeId, configuration: Configuration) -> tuple[Index, int] | None:
-        """An agreement newer than the announced one.
+        """The newest index above the announced one at which a quorum has the same digest, and that digest.
 
         Only voters count; in a joint configuration both majorities (4.3).
         """
@@ -183,7 +183,7 @@ class Digests:
         self._claim = None
         own = self.at(index)
         if own is None:
-            return  # The digest at this index is no longer kept. A newer claim will follow.
+            return  # The digest at this index is no longer kept. The leader will announce a newer one.
         if own != agreed_digest:
             raise Diverged(
                 f"the store of this member has diverged: its digest at index {index} is {own:08x}, that of a quorum is"

@@ -1,4 +1,4 @@
-"""Forwards groups to the leader, one hop, for clients that cannot be redirected, and returns the answers.
+"""Forwards groups (batches of requests) to the leader, one hop, for clients that cannot be redirected.
 
 A forwarded group is never retried here: it may have been proposed, and only a client with a session can safely retry.
 """
@@ -33,7 +33,7 @@ class _Sent(NamedTuple):
 
 
 class Forwarding:
-    """Groups that this member has forwarded and that are not answered yet."""
+    """The groups of requests that this member has forwarded and that are not answered yet."""
 
     __slots__ = (
         "_forwarder",
@@ -65,9 +65,9 @@ class Forwarding:
         return any(sent.group.commands[0][0] != REPORT for sent in self._waiting.values())
 
     def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
-        """Send the group to `leader`.
+        """Send a group of requests to `leader`.
 
-        It ends with the leader's answer, at its deadline, or shortly after a change of leader.
+        Its requests get the leader's answers, or fail at their deadline or shortly after a change of leader.
         """
         timeout_ms = max(1, group.deadline_ms - now_ms)
         payload = msgpack.packb([timeout_ms, group.size_bytes, group.items()])
@@ -87,7 +87,7 @@ class Forwarding:
             group.refuse(Unreachable("this member has no connection to the leader; nothing was sent"))
 
     def receive(self, request_id: int, source: NodeId, payload: bytes, now_ms: Milliseconds) -> Group:
-        """Decode a group that another member forwards. A malformed payload raises."""
+        """Decode a group of requests that another member forwards. A malformed payload raises."""
         timeout_ms, size_bytes, items = msgpack.unpackb(payload, raw=False)
         session, register, ack_below, user, auth_revision, commands = items
         return Group(
@@ -103,7 +103,7 @@ class Forwarding:
         )
 
     def on_answer(self, request_id: int, payload: bytes) -> None:
-        """The leader's answer. It is ignored if the group has ended already."""
+        """Pass the leader's answer on to the client, unless the forwarded requests have already failed."""
         if request_id not in self._waiting:
             return
         group = self._take(request_id)
@@ -114,21 +114,21 @@ class Forwarding:
             group.refuse(error_of(body))
 
     def expire(self, now_ms: Milliseconds) -> None:
-        """End the groups whose deadline has passed."""
+        """Fail the forwarded requests whose deadline has passed."""
         for request_id in [waiting for waiting, sent in self._waiting.items() if sent.group.deadline_ms <= now_ms]:
             self._give_up(request_id, DeadlineExceeded(may_have_happened=True))
 
     def on_leader_change(self, until_ms: Milliseconds) -> None:
-        """Wait for the previous leader's answers until `until_ms`, because it may have proposed some of the groups.
+        """Wait for the previous leader's answers until `until_ms`, because it may have proposed some requests.
 
-        Most groups that are pending when leadership is transferred were not proposed. The previous leader refuses them,
-        and the client can ask the next one.
+        Most requests that are pending when leadership is transferred were not proposed. The previous leader refuses
+        them, and the client can ask the next one.
         """
         for request_id in self._waiting:
             self._old_leader_until_ms.setdefault(request_id, until_ms)
 
     def expire_old_leader(self, now_ms: Milliseconds) -> None:
-        """End the groups for which the previous leader has not answered in time."""
+        """Fail the forwarded requests that the previous leader has not answered in time."""
         if not self._old_leader_until_ms:
             return
         for request_id in [
@@ -139,7 +139,7 @@ class Forwarding:
     def on_peer_reset(self, peer: NodeId) -> None:
         """The connection to `peer` broke, so its answers will not arrive.
 
-        End the groups now: a client with a session can retry safely.
+        Fail the forwarded requests now: a client with a session can retry safely.
         """
         for request_id in [request_id for request_id, sent in self._waiting.items() if sent.leader == peer]:
             self._give_up(
@@ -151,7 +151,7 @@ class Forwarding:
         group.refuse(error)
 
     def _take(self, request_id: int) -> Group:
-        """Remove a group that ends."""
+        """Stop tracking a forwarded group of requests, and return it."""
         sent = self._waiting.pop(request_id)
         self._old_leader_until_ms.pop(request_id, None)
         self.pending_commands -= len(sent.group.commands)
@@ -160,7 +160,7 @@ class Forwarding:
 
 
 class _ForwardingSink:
-    """Sends the answers of a forwarded group back to the member that forwarded it."""
+    """Sends the answers to forwarded requests back to the member that forwarded them."""
 
     __slots__ = ("_forwarder", "_request_id", "_source", "takes_answers")
 
@@ -172,7 +172,7 @@ class _ForwardingSink:
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         first = answers[0]
-        # A refusal of the whole group is sent as one error. Older members recognize by this form that they may retry.
+        # If all requests got the same error, it is sent only once. Older members retry only after this form of answer.
         is_refused = first[0] == FAILED and all(answer is first for answer in answers)
         payload = [FAILED, first] if is_refused else [OK, list(answers)]
         self._forwarder.answer(self._request_id, self._source, msgpack.packb(payload))

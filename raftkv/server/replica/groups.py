@@ -20,7 +20,7 @@ NEVER_MS: Final = 1 << 62  # the deadline of a group without one
 
 
 class ResponseSink(Protocol):
-    """Receives the answers of a group.
+    """Receives the answers to a group (a batch of requests from one connection).
 
     Every command is answered once; a failure is an answer, too (wire/commands.py).
     """
@@ -48,7 +48,7 @@ class _Nobody:
 
 
 NOBODY: Final = _Nobody()
-"""The sink of a group that has ended or is still being filled.
+"""A placeholder sink that drops answers, for a group of requests that has ended or is still being filled.
 
 With the connection as its sink, the group would form a reference cycle that keeps the connection in memory.
 """

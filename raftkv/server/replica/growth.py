@@ -8,14 +8,15 @@ from raftkv.wire.commands import APPEND, DELETE_RANGE, GUARDED, IGNORE_VALUE, IN
 
 
 def growth_bytes(use: QuotaUse, role: str, command: Command) -> int:
-    """The growth at the applied state. It is 0 or less for a write that only deletes, shrinks or replaces."""
+    """The bytes that the write would add to the role's usage. 0 or less if it only deletes, shrinks or replaces."""
     kind = command[0]
     if kind == GUARDED:
         return growth_bytes(use, role, command[3])
     if kind == TXN:
         return max(_of_branch(use, role, command[3]), _of_branch(use, role, command[4]))
     if kind == TAKE:
-        # Moving keys within the ranges is how work is consumed. The size of keys from elsewhere is not known here.
+        # Consumers move keys within the role's ranges, which must work at the quota, so that counts as 0. A move from
+        # outside counts as 1 byte, because the size of those keys is not known here.
         return int(bool(command[5]) and use.covers(role, command[5]) and not use.covers(role, command[3]))
     if kind not in (PUT, APPEND, INCREMENT) or not use.covers(role, command[2]):
         return 0

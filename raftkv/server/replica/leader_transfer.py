@@ -11,7 +11,8 @@ from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
 
 RETRY_MS: Final = 5_000  # The pause after a failed transfer.
-# A failed snapshot makes the member unhealthy for this long. If one is still needed, the next attempt comes sooner.
+# A failed snapshot makes the member unhealthy for this long. If a follower still needs a snapshot, it is retried within
+# this time.
 SNAPSHOT_FAILURE_MS: Final = 10_000
 ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after all voters were tried. One may have recovered by then.
 
@@ -179,7 +180,7 @@ class LeaderPriorityPolicy:
         self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
 
     def _best_target(self, now_ms: Milliseconds, priorities: Mapping[NodeId, int]) -> NodeId | None:
-        """The able voter with the highest priority above this member's. On a tie, the smaller id wins."""
+        """The caught-up voter with the highest priority, if above this member's. On a tie, the smaller id wins."""
         raft = self._raft
         own = priorities.get(raft.node_id, 0)
         able = [

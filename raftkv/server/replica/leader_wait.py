@@ -1,4 +1,4 @@
-"""Groups that wait for a leader.
+"""Groups (batches of client requests) that wait until a leader is known.
 
 Clients of etcd expect a member to wait; raftkv's own clients try another member at once.
 
@@ -20,19 +20,19 @@ _NOT_DONE: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shuttin
 _MAYBE_DONE: Final = frozenset({"outcome_unknown", "leadership_lost", "no_quorum"})
 
 Prepare: TypeAlias = Callable[[Group], Group | None]
-"""Called before a group is submitted again. Returns the part that the client still wants, or None."""
+"""Called before a group of requests is submitted again. Returns the requests that the client still wants, or None."""
 
 
 def is_retriable(error: RaftKVError, *, is_idempotent: bool = False) -> bool:
     """Whether a request that failed with `error` may be submitted again. `is_idempotent`: it may be executed twice."""
     if error.may_have_happened:
         return is_idempotent and error.code in _MAYBE_DONE
-    # A leader does not help a member that cannot catch up: its client has to ask another one.
+    # If this member cannot catch up, waiting for a leader is useless. The client has to ask another member.
     return error.code in _NOT_DONE and error.details.get("lacks") != "entries"
 
 
 class LeaderWait:
-    """The waiting groups of one member, oldest first."""
+    """The groups of requests that wait for a leader on this member, oldest first."""
 
     __slots__ = ("_limits", "_submit", "_waiting", "is_closed", "size_bytes")
 
@@ -47,7 +47,7 @@ class LeaderWait:
         return len(self._waiting)
 
     def keeps(self, group: Group, answer: Answer, prepare: Prepare = lambda group: group) -> bool:
-        """Let the group wait if `answer` is a retriable error. The group's sink calls this.
+        """Let the requests wait for a leader if `answer` is a retriable error. The receiver of the answer calls this.
 
         Returns True if the group waits. It then gets another answer later.
         """
@@ -64,7 +64,7 @@ class LeaderWait:
         return True
 
     def submit_again(self, now_ms: Milliseconds) -> None:
-        """Resubmit groups now that a leader is known.
+        """Resubmit the waiting requests now that a leader is known.
 
         Those that fail for lack of a connection wait for the next call.
         """
@@ -77,14 +77,14 @@ class LeaderWait:
                 self._submit(wanted)
 
     def expire(self, now_ms: Milliseconds) -> None:
-        """End the groups whose deadline has passed."""
+        """Fail the waiting requests whose deadline has passed."""
         late = [group for group, _ in self._waiting if group.deadline_ms <= now_ms]
         if late:
             self._waiting = deque(pair for pair in self._waiting if pair[0].deadline_ms > now_ms)
             self._refuse(late, DeadlineExceeded("no leader was found in time", may_have_happened=False))
 
     def close(self, error: RaftKVError) -> None:
-        """Refuse all waiting groups and accept no new ones, because this member is shutting down."""
+        """Refuse all waiting requests and accept no new ones, because this member is shutting down."""
         self.is_closed = True
         waiting, self._waiting = self._waiting, deque()
         self._refuse([group for group, _ in waiting], error)

@@ -61,7 +61,7 @@ class Lessor:
         self.takes_answers = True
         self.is_leading = False
         self._awaits_round = False  # True while the lessor's own empty keep-alive waits in `rounds`.
-        self._waiting: list[Group] = []  # confirmed requests that cannot be answered yet
+        self._waiting: list[Group] = []  # Requests that passed the ReadIndex round but cannot be answered yet.
         self.pending_commands = 0  # The number of commands in `_waiting`.
         self.renewed = 0  # The number of lease renewals since the process started.
         self._reset_state(0, 0)
@@ -71,7 +71,7 @@ class Lessor:
         self._leader_since_ms = now_ms
         # The deadlines of the leases that were granted, renewed or checkpointed in this term.
         self._deadlines: dict[int, Milliseconds] = {}
-        self._prolonged: set[int] = set()  # Leases that were extended after a pause and not renewed since.
+        self._prolonged: set[int] = set()  # Leases that `on_pause` has extended and that were not renewed since.
         self._slots: dict[int, dict[int, None]] = {}
         self._slot_of: dict[int, int] = {}
         self._last_slot_done = now_ms // SLOT_MS
@@ -143,7 +143,7 @@ class Lessor:
     # Requests.
 
     def serve(self, groups: Sequence[Group], now_ms: Milliseconds) -> None:
-        """Answer requests for which a ReadIndex round has confirmed leadership. The round also allows expiries."""
+        """Answer lease requests and propose due expiries, now that a ReadIndex round has confirmed leadership."""
         self._now_ms = now_ms
         for group in groups:
             self._answer(group)
@@ -160,7 +160,7 @@ class Lessor:
                 group.refuse(DeadlineExceeded("the lease could not be renewed in time", may_have_happened=False))
 
     def _answer(self, group: Group) -> None:
-        """Answer a confirmed group, or let it wait.
+        """Answer a group of lease requests whose ReadIndex round has succeeded, or let the group wait.
 
         It waits for one of three things: the first entry of this term to be applied, the end of an entry that is
         applied in parts, or a proposal about one of its leases. `step` tries again after each of them.
@@ -252,7 +252,7 @@ class Lessor:
         if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
             return ""
         if self._to_reset:
-            return RESET  # Clients are waiting for the reset.
+            return RESET  # Keep-alives wait until the log has restored the full TTL, so this comes first.
         # A checkpoint is less urgent than an expiry. But the two alternate, so that constant expiries cannot starve
         # checkpoints.
         if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
@@ -269,7 +269,7 @@ class Lessor:
         self._advance_wheel(now_ms)
 
     def _advance_wheel(self, now_ms: Milliseconds) -> None:
-        """Check the leases in the slots that have passed; a limited number, as all leases may be in one slot."""
+        """Check the leases in past time slots. The number per call is limited, as all leases may be in one slot."""
         current = now_ms // SLOT_MS
         checks_left = LEASES_PER_STEP_MAX
         while self._last_slot_done < current:
@@ -376,7 +376,7 @@ class Lessor:
         return self._leader_since_ms + lease.remaining_ms
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
-        """The time of the next checkpoint: after half of the replicated remaining time, or CHECKPOINT_INTERVAL_MS."""
+        """The time of the next checkpoint: after half of the time left in the log, at most CHECKPOINT_INTERVAL_MS."""
         lease = self._state_machine.store.leases.get(lease_id)
         assert lease is not None, "the lease exists"
         left_ms = max(lease.remaining_ms // 2, lease.remaining_ms - CHECKPOINT_INTERVAL_MS)

@@ -30,9 +30,9 @@ class StoreCheck:
         self._raft = raft
         self._state_machine = state_machine
         self._was_empty = not state_machine.store.cluster_id
-        # The store is usable at this index, because clients may have seen that state before the restart. The saved
-        # commit index is only a hint. A lost store may have applied more, and even the last entry may have changed the
-        # users.
+        # The store is usable only once it has applied this index, because clients may have seen that state before the
+        # restart. An empty store must replay the whole log: the saved commit index is only a hint, and even the last
+        # entry may have changed the users.
         self._wanted_index = raft.log.last_index if self._was_empty else raft.commit_index
         self._had_data = raft.commit_index > 0
         self._is_founder = raft.is_voter(raft.node_id)

@@ -44,7 +44,7 @@ class SnapshotReader(Protocol):
     meta: SnapshotMeta
 
     def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
-        """Read up to `size_max` bytes and pass them to `deliver`, now or in a later turn of the loop, in call order."""
+        """Read up to `size_max` bytes and pass them to `deliver`, now or later, in the order of the calls."""
         ...
 
     def close(self) -> None: ...

@@ -22,7 +22,7 @@ from raftkv.wire.protocol import KEEP_ALIVE
 
 
 class PendingReads:
-    """Groups by stage: new, in the current ReadIndex round, confirmed and waiting for apply.
+    """Groups of read requests in three stages: new, in the current ReadIndex round, and waiting for apply.
 
     `pending_commands` counts all commands, and `lease_commands` only the lease requests. They are counted separately so
     that reads cannot crowd out keep-alives.
@@ -56,14 +56,14 @@ class PendingReads:
         self.pending_commands = self.lease_commands = 0
 
     def add(self, group: Group) -> None:
-        """Add a group to the next round."""
+        """Add a group of requests to the next ReadIndex round."""
         self._new.append(group)
         self.pending_commands += len(group.commands)
         if group.commands[0][0] in LEADER_ONLY:
             self.lease_commands += len(group.commands)
 
     def start_round(self, now_ms: Milliseconds) -> int:
-        """The context of a new round, or 0 if a round is running or nothing is waiting."""
+        """Start a ReadIndex round and return its context (its id), or 0 if one is running or nothing is waiting."""
         if self._context or not self._new:
             return 0
         self._context = self._next_context
@@ -73,7 +73,7 @@ class PendingReads:
         return self._context
 
     def on_confirmed(self, context: int, index: Index) -> bool:
-        """The groups of the round can be answered once `index` is applied.
+        """The requests of this ReadIndex round can be answered once `index` is applied.
 
         An answer to an older context is ignored (False).
         """
@@ -102,7 +102,7 @@ class PendingReads:
         self._refuse(groups, error)
 
     def fail_unconfirmed(self, error: RaftKVError) -> None:
-        """No leader is reachable: refuse all groups that are not confirmed yet."""
+        """No leader is reachable: refuse all requests that no ReadIndex round has confirmed yet."""
         self.rounds_failed += bool(self._context)
         self._context = 0
         groups, self._in_round, self._new = [*self._in_round, *self._new], [], []
@@ -117,7 +117,7 @@ class PendingReads:
             self._in_round = []
 
     def pop_ready(self, applied_index: Index) -> tuple[list[Group], list[Group]]:
-        """Remove and return the groups that can be answered now: reads, and requests about leases."""
+        """Remove and return the requests that can be answered now, as two lists: reads and lease requests."""
         ready: list[Group] = []
         while self._confirmed and self._confirmed[0][0] <= applied_index:
             ready.extend(heapq.heappop(self._confirmed)[2])
@@ -143,7 +143,7 @@ class PendingReads:
         self._refuse(reads, error)
 
     def expire(self, now_ms: Milliseconds) -> None:
-        """Refuse the groups whose deadline has passed, in all stages. The round continues for the others."""
+        """Refuse all requests whose deadline has passed. The ReadIndex round continues for the others."""
         late = [group for stage in self._stages() for group in _take(stage, lambda one: one.deadline_ms <= now_ms)]
         if late:
             self._refuse(late, DeadlineExceeded("the request was not confirmed in time", may_have_happened=False))
@@ -176,9 +176,10 @@ def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group
     return taken
 
 
-PORTION_STEPS_MAX = 2  # The most cursor steps of a range in one portion. A step takes a few milliseconds at most.
+# A range read makes at most this many cursor steps before other work runs. Each takes a few milliseconds at most.
+PORTION_STEPS_MAX = 2
 PORTION_READS_MAX = 1024
-# Once ranges have scanned this many keys in one turn of the loop, further ranges wait for later turns.
+# Once range reads have scanned this many keys in one event loop iteration, further range reads wait for later ones.
 TURN_KEYS_MAX = 2048
 TXN_KEYS = 64  # A READ_TXN counts as this many additional keys.
 PORTION_BYTES = 1024 * 1024
@@ -189,7 +190,7 @@ CURSORS_MAX = 8  # The most ranges that may be partly read at a time. Each holds
 
 
 class _Unfinished:
-    """The unanswered rest of a group.
+    """The reads of a group (a batch of requests) that are not answered yet.
 
     `cursor` is set if the first command is a partly read range. `is_held_back` marks a single command that is executed
     again once there is room for its large answer.
@@ -204,7 +205,7 @@ class _Unfinished:
 
 
 class ReadExecutor:
-    """Answers read groups in portions, so that a large group neither blocks the event loop nor fills the memory.
+    """Answers batches of reads in portions, so that a large batch neither blocks the event loop nor fills the memory.
 
     A portion takes some milliseconds and makes about a megabyte of answers. The rest of the group waits. Each turn of
     the loop answers one more portion, of one client after the other, so short reads pass long ones. A client that does
@@ -228,9 +229,9 @@ class ReadExecutor:
     def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
         self._clock_ms = clock_ms  # replicated time
         self._state_machine = state_machine
-        # The queues are per client, so that thousands of reads of a client that does not read its answers are skipped
-        # at once. Each held-back read has its own queue. It would otherwise block small reads, because all clients of a
-        # protocol can share one sink.
+        # Each client has its own queue, so that all reads of a client that does not read its answers are skipped at
+        # once. A read that waits for memory for its large answer also has its own queue. It would otherwise block small
+        # reads, because all clients of a protocol can share one sink (receiver of answers).
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
         self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
@@ -255,7 +256,7 @@ class ReadExecutor:
         return None
 
     def _may_keep_cursor(self) -> bool:
-        """Whether another range may keep its cursor. At the limit, ranges of clients that do not read lose theirs."""
+        """Whether one more range read may keep its cursor. At the limit, cursors of stalled clients are dropped."""
         if len(self._read_in_part) >= CURSORS_MAX:
             for unfinished in self._read_in_part:
                 if unfinished.group.sink.takes_answers is False:
@@ -264,25 +265,25 @@ class ReadExecutor:
         return len(self._read_in_part) < CURSORS_MAX
 
     def begin_turn(self) -> None:
-        """Reset the budget of TURN_KEYS_MAX keys, which all calls of `serve` in one turn share."""
+        """Reset the budget of TURN_KEYS_MAX keys, which all `serve` calls of one event loop iteration share."""
         self._keys_left = TURN_KEYS_MAX
 
     def serve(self, groups: Sequence[Group]) -> None:
-        """Answer the groups, or a first portion of each."""
+        """Answer each group of reads as far as one portion of work allows, and queue the rest."""
         store = self._state_machine.store
         store.keyspace.may_be_changed = True
         for group in groups:
             kind = group.commands[0][0]
-            # Pool listings can be long, so they are queued instead of all being answered in one turn of the loop.
-            # Ranges are queued once the key budget is used up, because hundreds of workers' ranges can pile up behind a
-            # long entry.
+            # Pool listings can be long, so they are queued instead of all being answered in one event loop iteration.
+            # Range reads are queued once TURN_KEYS_MAX keys were scanned, because hundreds of them can pile up while a
+            # large entry is applied.
             if store.is_applying or kind in _LISTINGS or (self._keys_left <= 0 and kind in _RANGES):
                 self._wait(_Unfinished(group))
             else:
                 self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
 
     def step(self) -> bool:
-        """Answer one portion for the next client in turn. Returns False if no waiting read can proceed."""
+        """Answer some waiting reads of the next client, round-robin. Returns False if no waiting read can proceed."""
         place = None if self._state_machine.store.is_applying else self._next_place()
         if place is None:
             return False
@@ -313,11 +314,11 @@ class ReadExecutor:
         self.pending_commands += len(unfinished.group.commands)
 
     def _hold_back(self, group: Group, position: int) -> None:
-        """Read this command of the group again when there is room for its answer."""
+        """Queue the read at `position` to be executed again once there is memory for its large answer."""
         self._wait(_Unfinished(group.part(position, position + 1), is_held_back=True))
 
     def refuse_all(self, error: RaftKVError) -> None:
-        """Refuse the unfinished groups, because the store is being replaced."""
+        """Refuse all queued and partly answered reads, because the store is being replaced."""
         assert not error.may_have_happened, "a read changes nothing"
         waiting, self._waiting, self.pending_commands, self._read_in_part = self._waiting, {}, 0, []
         for queue in waiting.values():
@@ -325,7 +326,7 @@ class ReadExecutor:
                 unfinished.group.refuse(error)
 
     def _serve_portion(self, unfinished: _Unfinished, steps: int) -> None:
-        """Answer one portion of a group. The rest goes to the end of the queue, as a group of its own."""
+        """Answer a group's reads up to the limits on count, bytes and cursor steps. The rest is queued again."""
         group = unfinished.group
         is_admitted = unfinished.is_held_back or unfinished.cursor is not None
         answers: list[Answer] = []
@@ -351,7 +352,7 @@ class ReadExecutor:
                 if size_bytes >= PORTION_BYTES:
                     break
                 try:
-                    # Each portion of a range is checked, so the range ends if the permission is revoked.
+                    # Permissions are checked each time a range read resumes, so it ends if they are revoked.
                     if is_guarded:
                         store.access.check(command, *group.caller)
                     if command[0] in _RANGES:
@@ -367,7 +368,7 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     elif command[0] in POOL_READS:
                         if answers:
-                            break  # A pool read takes as long as a whole portion.
+                            break  # A pool read is slow, so it runs only as the first read of this call.
                         if command[0] in _LISTINGS:
                             listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
                                 command, self._clock_ms()
@@ -405,7 +406,7 @@ class ReadExecutor:
         self._wait(unfinished)
 
     def _deliver_small(self, unfinished: _Unfinished, answers: list[Answer]) -> None:
-        """There is no room for large answers: hold those back, and deliver the others."""
+        """Deliver only the small answers, because memory is short. Reads with large answers are repeated later."""
         group, done = unfinished.group, len(answers)
         sizes = [_size_of(command, answer) for command, answer in zip(group.commands, answers, strict=False)]
         if max(sizes) <= LARGE_ANSWER_BYTES:

@@ -147,7 +147,7 @@ def name_of(node_id: NodeId, members: Sequence[Mapping[str, Any]]) -> str:
 
 
 class Reconfiguration:
-    """Executes membership changes on the leader. It is also the sink of the records that it proposes."""
+    """Executes membership changes on the leader. It also receives the answers to its own proposals."""
 
     takes_answers = True
 
@@ -186,7 +186,10 @@ class Reconfiguration:
                 done(failure(error))
 
     def change_for_group(self, group: Group, access: Access, now_ms: Milliseconds) -> None:
-        """Execute the CHANGE_MEMBERS in a group that another member forwarded, or whose client cannot be redirected."""
+        """Execute a CHANGE_MEMBERS request that arrived through `Service.forward`, on this or another member.
+
+        `group` holds just that request and receives the answer.
+        """
         try:
             access.check(group.commands[0], *group.caller)
             request = read_request(group.commands[0][1])
@@ -313,7 +316,7 @@ class Reconfiguration:
     # Events.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """The records are applied or refused, or their outcome is unknown."""
+        """Handle the answers to the proposed member records: fail the change, or propose the new configuration."""
         job = self.job
         if job is None or job.commands is not group.commands:
             return

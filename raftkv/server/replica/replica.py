@@ -23,7 +23,7 @@ WRITES: Final = 2
 READ_ROUNDS: Final = 4
 PORTIONS: Final = 8
 WATCHES: Final = 16
-APPLY: Final = 32  # Committed entries are left to apply in the next turn.
+APPLY: Final = 32  # Scheduled if committed entries remain for the next `Replica.turn` to apply.
 ALL: Final = 63
 REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
 
@@ -32,7 +32,7 @@ DEFERRED_ENTRY_BYTES_MAX: Final = 1024
 
 
 class RunQueue:
-    """Which steps have work in the next turn (`due`).
+    """Which steps have work in the next turn (one pass of the member's main loop). `due` has a bit per step.
 
     Code that creates work for a step, or unblocks it, schedules that step. Steps are never polled for work.
     `Replica.turn` carries out the scheduled steps in this order:
@@ -54,12 +54,12 @@ class RunQueue:
 
     def __init__(self) -> None:
         self.due = 0
-        self.is_awake = False  # True while a turn is scheduled or running.
-        self.wake: Callable[[], None] = lambda: None  # Asks the owner to run a turn soon.
+        self.is_awake = False  # True while a call of `Replica.turn` is scheduled or running.
+        self.wake: Callable[[], None] = lambda: None  # Asks the event loop to call `Replica.turn` soon.
         self.turn: Callable[[], None] | None = None  # Runs a turn at once. The caller sets `is_awake` first.
 
     def schedule(self, steps: int = ALL) -> None:
-        """Schedule `steps` for the next turn.
+        """Schedule `steps` (a bit mask of LEASES, WRITES, ...) for the next `Replica.turn`.
 
         The default, all steps, is for events that may unblock any of them: a client reads its answers again, the disk
         has room, or the role has changed.
@@ -137,11 +137,11 @@ class Replica:
         self._limits = limits
         self._listener = listener
         self._run_queue = listener.run_queue
-        # The budget is per turn, so that a follower that is catching up does not block the loop.
+        # Only this many bytes are applied at a time, so that a follower that is catching up does not block the loop.
         self._apply_budget_bytes = apply_budget_bytes
         self._applies_in_parts = False  # True while the first entry of the backlog is partly applied.
         self._defers_apply = False  # True while applying the backlog is deferred, see `_may_defer_apply`.
-        self._has_steps = False  # True if a tick or a request has scheduled steps for this turn.
+        self._has_steps = False  # True if the current `turn` began with work scheduled in the RunQueue.
         self._backlog: deque[Entry] = deque()  # Entries that are committed but not applied.
         # For each pending save: its ticket, its save id, and the messages to send once it is durable.
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()
@@ -214,7 +214,7 @@ class Replica:
         return len(self._unsaved)
 
     def turn(self, now_ms: Milliseconds) -> None:
-        """Carry out the steps that have work, and what the core asks for, in the order that RunQueue explains.
+        """Make one pass of the main loop: run the work scheduled in RunQueue, then the Raft core's effects.
 
         Writes and reads that this completes are answered before it returns.
         """
@@ -230,7 +230,8 @@ class Replica:
             if not self._run_queue.due & REQUESTS:
                 break
         if self._must_sync:
-            # The sync comes last, so that one sync covers the whole turn and overlaps with the followers' saves.
+            # The sync comes last, so that one sync covers all saves of this pass and overlaps with the followers'
+            # saves.
             self._sync()
 
     def compare_digests(self) -> None:
@@ -342,7 +343,7 @@ class Replica:
         )
 
     def _apply_backlog(self) -> None:
-        """Apply committed entries, until the budget of the turn is used up.
+        """Apply committed entries, up to `apply_budget_bytes` per call.
 
         Applying stops earlier in three cases. The first two are a running snapshot installation and a store that has no
         room until its commit ends. All steps are scheduled when either is over. The third is a large entry that is

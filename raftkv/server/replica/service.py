@@ -1,7 +1,7 @@
 """What a member does with client requests, whichever protocol they arrive by. Sans-IO: the caller passes the time.
 
 A put takes these steps:
-1. `submit_writes` checks the group and queues it (write_queue.py). A follower refuses it and names the leader.
+1. `submit_writes` checks and queues its group, a batch of requests (write_queue.py). A follower names the leader.
 2. `step` proposes what is queued as one log entry (`Raft.propose`).
 3. replica.py saves and replicates the entry, applies it once it is committed, and calls `on_applied` with the answers.
 4. `on_applied` passes the answers on to the group's `ResponseSink`.
@@ -168,7 +168,7 @@ class VersionGate:
 
 
 class _Confirmation:
-    """The sink of a barrier read. It passes on the error, or None."""
+    """Receives the answer to a read that only proves this member up to date. Calls `done` with the error or None."""
 
     def __init__(self, done: Callable[[RaftKVError | None], None]) -> None:
         self._done = done
@@ -199,7 +199,8 @@ PAUSE_MS_MIN = 500
 OLD_LEADER_GRACE_DIVISOR = 4  # Answers from the previous leader are awaited for an election timeout divided by this.
 READ_ROUND_TIMEOUT_MS = 500  # The election timeout is used instead if it is longer.
 BACKUP_CONFIRMATION_MS_MAX = 10_000  # A member that needs longer to catch up leaves the backup to another member.
-# On a full disk, one login is allowed per this many bytes of a segment. A login takes about 200 bytes of the log.
+# On a full disk, the number of logins is limited to the size of a WAL segment divided by this. A login takes about 200
+# bytes of the log.
 SEGMENT_BYTES_PER_LOGIN = 4_096
 _operation_of: Final = itemgetter(0)
 
@@ -256,7 +257,7 @@ class Service:
         self.watch_service = WatchService(
             state_machine.watches, self.submit_reads, self.deadline, limits, lambda: self.run_queue.schedule(WATCHES)
         )
-        self.now_ms: Milliseconds = 0  # The time of the last tick or turn. Deadlines are compared with it.
+        self.now_ms: Milliseconds = 0  # The time of the last `tick` or `step`. Deadlines are compared with it.
         # The replicated time at which this member began to lead. None if it does not lead.
         self._clock_base_ms: Milliseconds | None = None
         self._leader_since_ms: Milliseconds = 0
@@ -308,7 +309,7 @@ class Service:
         return Unreachable(why.value, details=details)
 
     def submit_writes(self, group: Group) -> None:
-        """Queue the group for the next log entry, or refuse it."""
+        """Queue a group of writes for the next log entry, or refuse it."""
         refusal = self._refusal_of_writes(group)
         store = self._state_machine.store
         if refusal is None and group.caller.user is None and store.auth.enabled:
@@ -333,7 +334,7 @@ class Service:
         self.run_queue.schedule(WRITES)
 
     def submit_reads(self, group: Group) -> None:
-        """Answer the group with linearizable reads. Works on any member that can reach the leader."""
+        """Answer a group of reads linearizably. Works on any member that can reach the leader."""
         raft = self._raft
         refusal: RaftKVError | None = None
         if self.is_closing:
@@ -352,7 +353,7 @@ class Service:
         self.run_queue.schedule(READ_ROUNDS)
 
     def read_now(self, group: Group) -> None:
-        """Answer the group from this member's applied state, which may be old (serializable reads)."""
+        """Answer a group of reads from this member's applied state, which may be old (serializable reads)."""
         refusal = self.refusal_without_store() or self._overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
@@ -380,7 +381,7 @@ class Service:
             self.submit_reads(group)
 
     def forward(self, group: Group) -> None:
-        """Like submit_writes or submit_lease_request, but a follower sends the group on to the leader, once."""
+        """Like submit_writes or submit_lease_request, but a follower sends the requests on to the leader, once."""
         raft = self._raft
         if raft.role == LEADER or raft.leader == NO_NODE or self.is_closing:
             self._submit_forwarded(group)
@@ -466,7 +467,10 @@ class Service:
             self.watch_service.end_all(self.read_block)
 
     def step(self, now_ms: Milliseconds) -> None:
-        """Carry out the scheduled steps, in the order that RunQueue explains."""
+        """Run the work that is scheduled in `run_queue`: leases, writes, reads, watches.
+
+        RunQueue explains the order.
+        """
         if now_ms - self.now_ms >= PAUSE_MS_MIN:
             self._on_pause(now_ms)
         self.now_ms = now_ms
@@ -490,7 +494,7 @@ class Service:
             self.watch_service.step()
 
     def _count_quota_use(self) -> None:
-        """Count one step of quota usage per turn. Each tick restarts this, so it resumes after an unreadable store."""
+        """Count some more keys towards the usage of a new quota. If the store is unreadable, the next tick retries."""
         store = self._state_machine.store
         if self._state_machine.refusal is None and not store.is_applying:
             store.quota_use.step()
@@ -555,8 +559,8 @@ class Service:
     def _on_pause(self, now_ms: Milliseconds) -> None:
         """Account for a period without ticks.
 
-        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first tick or turn
-        afterwards calls this before it uses the time.
+        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first `tick` or
+        `step` afterwards calls this before it uses the time.
         """
         pause_ms = now_ms - self.now_ms
         if self._clock_base_ms is not None:
@@ -596,7 +600,7 @@ class Service:
         return ServiceStats(proposals.pending_commands, failed, slow, reads.rounds_failed, renewed)
 
     def on_forward(self, request_id: int, source: NodeId, payload: bytes) -> None:
-        """A follower forwards a group to this member, or another member asks for the report."""
+        """Handle requests that a follower has forwarded, or another member's REPORT query."""
         group = self._forwarding.receive(request_id, source, payload, self.now_ms)
         if group.commands[0] == [REPORT, SPACE]:
             group.sink.on_answers(group, [[OK, list(self.space.own_size())]])
@@ -606,11 +610,11 @@ class Service:
             self._submit_forwarded(group)
 
     def on_forward_answer(self, request_id: int, payload: bytes) -> None:
-        """The leader answered a group that this member forwarded."""
+        """The leader answered requests that this member forwarded."""
         self._forwarding.on_answer(request_id, payload)
 
     def on_peer_reset(self, peer: NodeId) -> None:
-        """The connection to that member was reset: its answers to forwarded groups are lost."""
+        """The connection to that member was reset: its answers to forwarded requests are lost."""
         self._forwarding.on_peer_reset(peer)
 
     def on_peer_connected(self, peer: NodeId) -> None:
@@ -746,7 +750,7 @@ class Service:
         return self.write_block
 
     def _submit_first(self, group: Group) -> None:
-        """Proposals of the lessor and compactions by size go to the front of the queue, so that load delays neither."""
+        """Queue a lease command or a compaction by size ahead of all client writes, so that load does not delay it."""
         refusal = self._refusal_on_follower() or self.write_block
         if refusal is not None:
             group.refuse(refusal)
@@ -755,7 +759,7 @@ class Service:
         self.run_queue.schedule(WRITES)
 
     def _overload_of_reads(self, group: Group) -> Overloaded | None:
-        """All reads count: those that wait for a confirmation, for apply, or for their client to read its answers."""
+        """The error if too many reads are waiting, whether for ReadIndex, for apply, or for a slow client."""
         confirming = self._pending_reads.pending_commands - self._pending_reads.lease_commands
         commands = confirming + self._read_executor.pending_commands + len(group.commands)
         return refusal_of_reads(self._limits, commands) if commands > self._limits.pending_reads_max else None
@@ -782,7 +786,7 @@ class Service:
             else:
                 groups = queue.pop_within(space.credit_bytes)
                 if not groups:
-                    return  # the next tick brings new credit
+                    return  # Writes are throttled near the quota. The next tick allows more bytes.
             if groups:
                 data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
                 index, term = raft.propose(ENTRY_COMMANDS, data)

@@ -1,4 +1,4 @@
-"""The leader refuses writes that exceed a role's quota or a holder's share, or that would use up a reserve.
+"""The leader refuses writes that exceed a role's quota, or that take too large a part of a cluster-wide limit.
 
 These rules are not part of apply. So they hold in every store format, a refused write does not reach the log, and apply
 does not depend on sizes that each member counts at its own pace. What an admitted write may use is claimed until it is
@@ -25,20 +25,26 @@ from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
 
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
-"""The minimum reserve on top of a quota, which matters for small quotas."""
+"""RESERVED writes may exceed a quota by at least this much, even if RESERVE_PERCENT of it is less."""
 SHORT_LEASE_MS: Final = 60_000
-"""Older clients and those of etcd cannot ask for the reserve, so their locks are recognized by a short TTL."""
-RESERVED_SHARE_PERCENT: Final = 85
-"""A user's share of leases for RESERVED writes. It ends below the reserve, which is kept for all users."""
-WIDE_SHARE_PERCENT: Final = 90
-"""The share of a whole pool, and of a tenant across all pools.
+"""A lease up to this TTL counts as a lock, and may use half of the leases that are kept for RESERVED writes.
 
-It is above the share of a tenant in one pool, so that a tenant that reaches that share leaves room.
+This is for etcd clients and older clients, which cannot send RESERVED.
+"""
+RESERVED_SHARE_PERCENT: Final = 85
+"""The percentage of the available leases that one user may hold when it sends RESERVED writes.
+
+It is below 100 - RESERVE_PERCENT, so that one user cannot take the leases that are kept for all users.
+"""
+WIDE_SHARE_PERCENT: Final = 90
+"""The percentage of the available pool requests that one pool, or one tenant across all pools, may hold.
+
+It exceeds the percentage for one tenant in one pool, so a tenant at that limit does not block the whole pool.
 """
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
 COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED, USER_CHANGE_PASSWORD}
-"""Without a user, only these writes can be refused here."""
+"""The only writes that `Shares` may refuse if the client is not logged in."""
 _SESSIONS: Final = "sessions"
 _ERRORS: Final[dict[str, tuple[type[RaftKVError], str]]] = {
     QUOTA_BYTES: (NoSpace, "delete keys"),
@@ -58,7 +64,7 @@ class Shares:
         self._claimed = Tally()
 
     def admit(self, store: Store, group: Group) -> Group | None:
-        """Return the group to propose, without its refused commands. None if all were refused and answered."""
+        """Return the group of writes without the refused ones, or None if all were refused and answered."""
         user = group.caller.user
         if user == MEMBER_USER:
             return group
@@ -75,7 +81,7 @@ class Shares:
     def _admit_each(self, store: Store, group: Group, roles: Sequence[str], is_new_session: bool) -> Group | None:
         user = group.caller.user
         claims: Claims = []
-        # Root is exempt from shares, because it must be able to repair a cluster whose sessions are nearly used up.
+        # Root has no per-user limit, because it must be able to repair a cluster that is nearly out of sessions.
         if is_new_session and not store.auth.has_root_role(user):
             try:
                 self._claim(self._session(store, user), claims)
@@ -89,7 +95,7 @@ class Shares:
         refusals: dict[int, Answer] = {}
         for position, command in enumerate(group.commands):
             if session is not None and command[1] in session.answers:
-                continue  # A retry gets the stored answer and claims nothing.
+                continue  # A retry gets the stored answer, so it uses no quota.
             try:
                 self._claim(self._wanted_by(store, user, roles, command), claims)
             except RaftKVError as error:
@@ -107,7 +113,7 @@ class Shares:
             self._claimed.add(name, amount)
         claims += wanted
 
-    # Each of these methods returns what a command would claim, or raises the error that refuses it.
+    # Each of these methods returns the amounts that a command would use of each limit, or raises if one is exceeded.
 
     def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
         is_reserved = command[0] == RESERVED
@@ -169,10 +175,10 @@ class Shares:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
-        # The first request of a user, or of a tenant if there is no user, is exempt from all shares. Clients can invent
-        # names, so the exemption ends shortly before the limit.
+        # The first pool request of a user (without a user: of a tenant) is admitted whatever its pool or tenant holds.
+        # Clients can invent names, so this exemption ends shortly before pool_requests_max is reached.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
-        # The error names the holder with the most requests, because that holder has to release some.
+        # The error names the user, tenant or pool with the most requests, because that one has to release some.
         for holder, own in () if is_first else sorted(zip(holders, owns, strict=True), key=lambda pair: -pair[1]):
             is_wide = isinstance(holder, Holder) and None in holder
             is_pool = isinstance(holder, Holder) and holder.tenant is None
@@ -201,7 +207,7 @@ def _describe(holder: str | Holder) -> str:
 
 
 class _Admitted:
-    """The sink of the admitted part of a group. It releases the claims, and answers the whole group."""
+    """Receives the answers to the admitted writes of a batch, frees their claimed quota, and adds the refusals."""
 
     takes_answers = True
 
@@ -239,7 +245,8 @@ class _Admitted:
         whole.sink = self._sink
         self._sink.on_answers(whole, [self._refusals.get(at) or next(rest) for at in range(len(whole.commands))])
 
-    # The queue keeps the groups of one sink in order, so this one has to count as the sink of the connection.
+    # WriteQueue keeps writes in order per sink (receiver of answers). So this wrapper must equal the sink that it
+    # wraps.
 
     def __hash__(self) -> int:
         return hash(self._sink)

@@ -31,11 +31,12 @@ SLOW_PERCENT: Final = 90
 FULL_PERCENT: Final = 98
 WORTHWHILE_DIVISOR: Final = 200  # History smaller than the quota divided by this is never compacted by size.
 
-# In one tick, writes may take the free space divided by one of these. A store holds each value twice, in pages that are
-# only partly filled.
+# In one tick, writes may take the free space divided by FAST_DIVISOR, or by SLOW_DIVISOR while they are throttled. They
+# cannot take all of it, because a store holds each value twice, in pages that are only partly filled.
 FAST_DIVISOR: Final = 4
 SLOW_DIVISOR: Final = 200
-CREDIT_BYTES_MIN: Final = 2 * KIB  # The minimum credit lets clients take locks even without free space.
+# This much may always be written per tick, so that clients can take locks even without free space.
+CREDIT_BYTES_MIN: Final = 2 * KIB
 UNLIMITED_BYTES: Final = 1 << 60
 
 INTERVAL_MS: Final = 100  # The minimum time between two compactions, and between two size queries to a member.
@@ -47,8 +48,8 @@ OLDER_FREEING_MS: Final = 3_000  # A member of an older version is assumed to ha
 NEWEST_REVISION_MS: Final = 3_000
 RECENT_MS: Final = 600_000
 ALARM_DELAY_MS_MAX: Final = 10_000
-# The alarm is delayed up to this excess over the quota, or a tenth of the quota if that is more. The entries in flight
-# alone may exceed a small quota by this much.
+# The no-space alarm may be delayed while a store exceeds its quota by at most this much, or by a tenth of the quota if
+# that is more. The entries in flight alone may exceed a small quota by this much.
 ALARM_EXCESS_BYTES: Final = 4 * MIB
 
 
@@ -63,7 +64,7 @@ class StoreSize(NamedTuple):
 
 @dataclass(slots=True)
 class _Member:
-    """The last reported size of a member. It is also the sink for the size query."""
+    """The last reported size of a member. It also receives the answer to the size query."""
 
     size: StoreSize | None = None
     asked_ms: Milliseconds = -REPORT_AGE_MS_MAX
@@ -105,7 +106,7 @@ class SpaceControl:
         propose: Callable[[Group], None],
         ask_member: Callable[[Group, NodeId], None],
     ) -> None:
-        """`propose` puts a group in front of the queued writes."""
+        """`propose` puts a command in front of the queued writes."""
         self._raft = raft
         self._state_machine = state_machine
         self._limits = limits
@@ -126,7 +127,7 @@ class SpaceControl:
         self._revision_since_ms: Milliseconds = 0
         self.takes_answers = True
         self.credit_bytes = UNLIMITED_BYTES  # The bytes that may still be proposed until the next tick.
-        self.is_slowing = False  # While True, only writes that fit into the credit are proposed.
+        self.is_slowing = False  # While True, only writes that fit into `credit_bytes` are proposed.
         # While True, this member raises no alarm, because history is about to be freed or a majority has room.
         self.delays_alarm = False
         self.compactions = 0
@@ -144,7 +145,7 @@ class SpaceControl:
         return StoreSize(store.expected_size_bytes, self._limits.quota_bytes, compaction.done, compaction.steps)
 
     def tick(self, now_ms: Milliseconds, pending_bytes: int) -> None:
-        """Decide on compaction, alarms and credit. `pending_bytes` is the size of proposed but unapplied writes."""
+        """Decide on compaction, alarms and throttling. `pending_bytes` is the size of proposed but unapplied writes."""
         store, own = self._state_machine.store, self.own_size()
         if self.is_slowing and self._raft.is_leader:
             self.slowed_ms += now_ms - self._last_tick_ms
@@ -193,7 +194,7 @@ class SpaceControl:
 
     @property
     def has_majority_with_room(self) -> bool:
-        """On the leader: whether a majority has reported room and has no alarm. The alarms of the others end then."""
+        """On the leader: whether a majority has free space and no alarm. If so, the minority's alarms are cleared."""
         with_room = {node_id for node_id, size in self._sizes.items() if not _is_above(size, QUOTA_CLEARED_PERCENT)}
         return has_quorum(self._raft.configuration, with_room - self._state_machine.store.full_members)
 
@@ -210,7 +211,7 @@ class SpaceControl:
         return has_quorum(configuration, configuration.members() - node_ids)
 
     def _lets_oldest_pass(self, freed_revision: Revision, free_bytes: int, now_ms: Milliseconds) -> bool:
-        """Whether to suspend slowing for one tick. Otherwise small writes would starve a large one."""
+        """Whether to stop throttling writes for one tick. Otherwise small writes would starve a large one."""
         has_freed = freed_revision > self._passed_revision and free_bytes > 0
         has_room = free_bytes >= FAST_DIVISOR * self._limits.entry_bytes_max
         if not (has_freed or (has_room and now_ms >= self._passed_ms + QUIET_INTERVAL_MS)):
@@ -262,7 +263,7 @@ class SpaceControl:
             # would fail if it were already compacted.
             revision -= 1
             if revision <= max(store.compact_revision, 1):
-                # Below the quota, the next write creates a newer revision and ends the wait.
+                # Below the quota, the next write creates a newer revision, and this one can then be compacted.
                 return _is_above(size, 100)
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:
@@ -280,8 +281,8 @@ class SpaceControl:
             return store.revision if history.total_bytes > worthwhile_bytes else history.uncertain_revision
         live_bytes = size.used_bytes - history.total_bytes
         room_bytes = size.quota_bytes - live_bytes
-        # If live data fills most of the quota, history may still take a quarter of the rest. A compaction keeps half of
-        # that.
+        # If live data fills most of the quota, history may still take a quarter of the remaining space. A compaction
+        # then shrinks it to an eighth of that space.
         if history.total_bytes >= max(room_bytes // 4, worthwhile_bytes, 1):
             kept_bytes = max(size.quota_bytes * KEEP_PERCENT // 100 - live_bytes, room_bytes // 8, 0)
             return history.revision_that_keeps(kept_bytes)

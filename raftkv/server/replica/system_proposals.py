@@ -83,7 +83,7 @@ class BootstrapRecord:
 
 
 class SystemProposals:
-    """Proposes what the store lacks, one command at a time, and is the sink of the answer.
+    """Proposes the member's own commands, such as alarms and compactions, one at a time, and receives the answers.
 
     Every check starts from the state of the store. So if a proposal is lost, refused or repeated by a new leader, the
     next check still proposes the right thing.
@@ -114,7 +114,7 @@ class SystemProposals:
     def propose_missing(
         self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool, ends_alarms: bool
     ) -> None:
-        """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time.
+        """Propose the first system command that the state of the store calls for. `clock_ms` is replicated time.
 
         With `delays_alarm`, a store over its quota raises no alarm yet. With `ends_alarms`, a majority has room, so the
         leader clears the alarms (space.py).
@@ -177,4 +177,4 @@ class SystemProposals:
         """If the command was refused, the next check comes after the usual interval."""
         self._is_pending = False
         self._last_succeeded = answers[0][0] == OK
-        self.is_due = self.is_due or self._last_succeeded  # The store may lack something else, too.
+        self.is_due = self.is_due or self._last_succeeded  # Another system command may be needed, too.

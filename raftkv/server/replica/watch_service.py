@@ -23,7 +23,7 @@ from raftkv.wire.identity import ANONYMOUS, MEMBER, Caller
 
 BARRIER = builders.get(b"\0")
 OPENINGS_PER_STEP = 128
-BARRIER_TIMEOUT_MS: Final = 5_000  # If a barrier takes longer, this member ends its watches.
+BARRIER_TIMEOUT_MS: Final = 5_000  # If the barrier (a linearizable read) takes longer, this member ends its watches.
 BARRIER_INTERVAL_MS: Final = 5_000
 
 
@@ -77,11 +77,11 @@ class WatchService:
         self._hub = hub
         self._deadline = deadline
         self._schedule = schedule
-        self._next_openings: list[_Opening] = []  # Watches and waits that will share the next barrier.
+        self._next_openings: list[_Opening] = []  # Watches and waits that start after the next barrier read.
         self._is_barrier_pending = False
         self._has_full_timeout = False  # True if the pending barrier was given the full BARRIER_TIMEOUT_MS.
         self._next_barrier_ms: Milliseconds = 0
-        # Watches and waits whose barrier is confirmed. Each turn starts a limited number of them.
+        # Watches and waits whose barrier read has succeeded. Each call of `step` starts a limited number of them.
         self.openings: deque[_Opening] = deque()
         self._submit_reads = submit_reads
         self._waits_max = limits.waits_max
@@ -158,7 +158,7 @@ class WatchService:
         self._hub.forget(sink)
 
     def step(self) -> None:
-        """Start watches and waits whose barrier is confirmed, and deliver events. Once per turn of the loop."""
+        """Start watches and waits whose barrier read has succeeded, and deliver events. Once per loop iteration."""
         if self.openings:
             for _ in range(min(OPENINGS_PER_STEP, len(self.openings))):
                 self.openings.popleft().begin()
@@ -168,7 +168,7 @@ class WatchService:
             self._schedule()
 
     def tick(self, now_ms: Milliseconds) -> None:
-        """Progress notifications, deadlines of waits, and the periodic barrier."""
+        """Send progress notifications, expire waits, and periodically check by a read that this member keeps up."""
         self._hub.tick(now_ms)
         if len(self._hub.waits):
             self._hub.waits.expire(now_ms)
@@ -238,7 +238,7 @@ class _Opening(NamedTuple):
 
 
 class _Barrier:
-    """The sink of a barrier read. Only whether it was answered matters."""
+    """Receives the answer to a barrier read, which shows that this member is up to date. The value is ignored."""
 
     takes_answers = True
 

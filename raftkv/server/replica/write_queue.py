@@ -12,15 +12,15 @@ from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import Answer
 
 OnDropped = Callable[[Group, RaftKVError], None]
-"""Called for each group that ends without answers, with the error that its sink gets."""
+"""Called for each group of writes that is refused or given up, with the error that its client gets."""
 
 # A write should have this many commit latencies left before its deadline, because the next entry may be slower than the
 # fastest recent one.
 COMMIT_LATENCIES_LEFT_MIN: Final = 4
 SMALLEST_SHARE_DIVISOR: Final = 16
-"""If not all waiting groups fit into an entry, the smallest may add `entry_bytes_max` divided by this to it."""
+"""When an entry is full, the smallest queued writes may still be added, up to `entry_bytes_max` divided by this."""
 SMALLEST_GROUPS_AMONG: Final = 2_048
-"""Only this many groups are searched for the smallest, so that a long queue does not block the event loop."""
+"""The search for the smallest writes covers only this many queued groups, so that it does not block the loop."""
 _size_of: Final = attrgetter("size_bytes")
 
 
@@ -56,7 +56,7 @@ class WriteQueue:
         return len(self._groups)
 
     def add(self, group: Group, now_ms: Milliseconds) -> None:
-        """Append the group."""
+        """Append a group of writes to the queue."""
         group.since_ms = now_ms
         self._groups.append(group)
         self.size_bytes += group.size_bytes
@@ -65,13 +65,13 @@ class WriteQueue:
             self._count_for_user(group, 1)
 
     def add_first(self, group: Group, now_ms: Milliseconds) -> None:
-        """Put the group in front of all others."""
+        """Put a group of writes at the front of the queue."""
         group.since_ms = now_ms
         self._groups.insert(0, group)
         self._count([group], 1)
 
     def _count(self, groups: Sequence[Group], sign: int) -> None:
-        """Update the counters for groups that enter (`sign` is 1) or leave (-1) the queue."""
+        """Update the counters for groups of writes that enter (`sign` is 1) or leave (-1) the queue."""
         for group in groups:
             self.size_bytes += sign * group.size_bytes
             self.pending_commands += sign * len(group.commands)
@@ -83,7 +83,7 @@ class WriteQueue:
         self.commands_by_user.add(group.caller.user, sign * len(group.commands))
 
     def pop_entry(self, now_ms: Milliseconds, commit_latency_ms: Milliseconds) -> list[Group]:
-        """Remove and return the groups for one log entry: at most `entry_bytes_max`, or one larger group.
+        """Remove and return the groups of writes for one entry: at most `entry_bytes_max`, or one larger group.
 
         Groups that cannot be committed in time are refused, so the result may be empty. `commit_latency_ms` is the
         shortest recent time from proposing an entry to applying it.
@@ -112,7 +112,7 @@ class WriteQueue:
         return groups
 
     def _take_smallest_groups(self) -> list[Group]:
-        """Remove the smallest groups, so that a single write does not wait for a thousand transactions of others.
+        """Take the smallest groups of writes, so that one write does not wait behind others' thousand transactions.
 
         The writes of one session, and of one connection, stay in order.
         """
@@ -127,7 +127,7 @@ class WriteQueue:
         return taken
 
     def pop_within(self, credit_bytes: int) -> list[Group]:
-        """Remove and return the groups for one log entry while space is short; there may be none.
+        """Remove and return the groups of writes for one entry while the store is near its quota, if any.
 
         These are the smallest ones that fit into `credit_bytes`, and those that need no space.
         """
@@ -144,7 +144,10 @@ class WriteQueue:
         return taken
 
     def _first_of_each_client(self) -> list[Group]:
-        """The first group of each client, smallest first. Only these may overtake other groups."""
+        """Each client's oldest queued group of writes, smallest first.
+
+        Only these may overtake other clients' writes.
+        """
         first: dict[object, Group] = {}
         for group in self._groups[:SMALLEST_GROUPS_AMONG]:
             first.setdefault(group.session or group.sink, group)
@@ -157,7 +160,7 @@ class WriteQueue:
             self._groups[: len(oldest)] = [group for group in oldest if id(group) not in ids]
 
     def expire(self, now_ms: Milliseconds) -> None:
-        """Refuse the groups whose deadline has passed."""
+        """Refuse the queued writes whose deadline has passed."""
         late = [group for group in self._groups if group.deadline_ms <= now_ms]
         if not late:
             return
@@ -187,7 +190,8 @@ def _ignore(group: Group, error: RaftKVError) -> None:
     pass
 
 
-# This exceeds the number of entries in flight, because a single disk stall delays all of them.
+# The commit latency is the minimum of this many samples. One disk stall delays all entries in flight, so there must be
+# more samples than such entries.
 LATENCIES_KEPT: Final = 8
 
 
@@ -213,7 +217,7 @@ class ProposedWrites:
     def __init__(self) -> None:
         self.on_dropped: OnDropped = _ignore
         self.on_latency: Callable[[float], None] = lambda seconds: None
-        """Called once per entry with the time from the arrival of its first group to the answers."""
+        """Called once per entry with the time from the arrival of its first write to the answers."""
         self.by_index: OrderedDict[Index, tuple[Term, list[Group], Milliseconds]] = OrderedDict()
         self._latencies_ms: deque[Milliseconds] = deque(maxlen=LATENCIES_KEPT)
         # The shortest recent time from proposal to answers, or 0 if it is not known yet.
@@ -226,7 +230,7 @@ class ProposedWrites:
         return len(self.by_index)
 
     def add(self, index: Index, term: Term, groups: list[Group], now_ms: Milliseconds) -> None:
-        """The groups were proposed as the entry at `index`."""
+        """Record that these groups of writes were proposed as the entry at `index`."""
         assert index not in self.by_index, "an index is proposed once per leadership"
         self.by_index[index] = (term, groups, now_ms)
         for group in groups:
@@ -236,7 +240,7 @@ class ProposedWrites:
     def on_applied(self, index: Index, term: Term, answers: Sequence[Sequence[Answer]], now_ms: Milliseconds) -> None:
         """The entry at `index` was applied.
 
-        Its groups get their answers if `term` is the term in which they were proposed.
+        Its writes get their answers if `term` is the term in which they were proposed.
         """
         waiting = self.by_index.pop(index, None)
         if waiting is None:
@@ -264,7 +268,7 @@ class ProposedWrites:
             self._refuse(groups, error)
 
     def expire(self, now_ms: Milliseconds) -> None:
-        """End the groups whose deadline has passed. The entry stays in the log and may still be applied."""
+        """Fail the writes whose deadline has passed. Their entry stays in the log and may still be applied."""
         late = [group for _, groups, _ in self.by_index.values() for group in groups if group.deadline_ms <= now_ms]
         if not late:
             return

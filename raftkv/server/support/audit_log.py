@@ -58,7 +58,7 @@ def _write(
         "detail": _cut(detail_text, DETAIL_LETTERS_MAX),
     }
     shown = fields | {"detail": detail} if len(detail_text) <= DETAIL_LETTERS_MAX else fields
-    # Each value is JSON. Without a raw `=` in it, even a search that ignores quotes finds no forged field.
+    # Each value is JSON with `=` escaped. So a client cannot forge a `name=value` field, even for a plain grep.
     values = {name: json_line(value).replace("=", "\\u003d") for name, value in shown.items() if value != ""}
     text = " ".join(f"{name}={value}" for name, value in values.items())
     log.log(logging.INFO if outcome == DONE else logging.WARNING, "%s", text, extra={"audit": fields})

@@ -135,7 +135,7 @@ class LogLimiter:
         return True
 
     def _forget(self, now: float) -> None:
-        """Drop keys whose period is over, or all keys if none is. Too many lines are better than unlimited memory."""
+        """Drop expired keys, or all keys if none has expired. Extra log lines are better than unlimited memory."""
         kept = {key: until for key, until in self._quiet_until.items() if until > now}
         self._quiet_until = kept if len(kept) < self.KEYS_MAX else {}
 

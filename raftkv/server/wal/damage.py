@@ -4,7 +4,7 @@ The store holds the effect of all entries up to that one, so only later entries 
 
 - The frames after the last damage contain all needed entries. Nothing is lost, and the member votes as before.
 - Entries are missing, but the last term is known. The member may have acknowledged the lost entries. It moves to a term
-  in which it never took part, and gets a mark (mark.py) that keeps it from voting.
+  in which it never took part, and gets a no-vote mark (mark.py).
 - The last term and vote are not known. The member could vote twice in a term, so it must not take part.
 
 The remaining entries become a new log, which begins after the store's applied index (`Wal.replace_damaged`).
@@ -20,9 +20,9 @@ from raftkv.server.wal.vote import Vote
 
 def knows_last_vote(files: LogFiles) -> bool:
     """Whether the last term and vote are known, from a record after the last damage or from the file `vote`."""
-    # A mark also shows that the file `vote` is current. An older version deletes the usual proof of that, even if it
-    # then stops at the mark without writing anything. Version 0.3.0 moves the mark into the file `vote`, where it is
-    # valid until a later term is saved.
+    # A no-vote mark (mark.py) also shows that the file `vote` is current. This matters because an older version deletes
+    # the usual proof, `vote-is-current.tmp`, even if it then stops without writing anything. Version 0.3.0 moves the
+    # mark into the file `vote`, where it is valid until a later term is saved.
     is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
@@ -48,8 +48,8 @@ def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
 def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_term: Term) -> Recovered:
     """Build the new log from what is intact. Its term and vote are correct only if `knows_last_vote` is true."""
     is_complete = loses_nothing(files, applied_index)
-    # An earlier stretch is an earlier state of the log. That state was valid, so its entries are as safe to keep as
-    # entries received from a leader.
+    # Each stretch (a run of intact frames between damaged places) describes a state that the log once had. So its
+    # entries are as safe to keep as entries received from a leader.
     usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
     kept = usable[-1] if usable else Stretch(base=0)
     start_index, start_term = applied_index, applied_term
@@ -66,14 +66,14 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # An earlier start may have set the mark for the same damage. The member has not taken part in the mark's term
-        # unless it has saved that term. So repeated starts do not raise the mark.
+        # The no-vote mark (mark.py) is a term in which this member never took part. An earlier start may have set it
+        # for the same damage. It stays valid until the member saves that term, so repeated starts do not raise it.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 
 
 def _continues(stretch: Stretch, applied_index: Index) -> bool:
-    """Whether no entry is missing between the store, or the start of the log, and the entries of the stretch."""
+    """Whether this run of intact frames follows on the store's applied index or the log start without a gap."""
     return stretch.base is not None and stretch.base <= max(applied_index, stretch.state.start_index)
 
 

@@ -270,7 +270,8 @@ LONG_BYTES: Final = 16 * 1024
 _PREFIX = struct.Struct("<4sIQQI")
 _CHECKSUM = struct.Struct("<I")
 _PLACE = struct.Struct("<QQ")  # The batch number and the offset, at byte 8 of the header.
-# Every frame has more non-zero bytes than this, in its magic, length, batch, checksum and record kind.
+# A region with fewer non-zero bytes than this holds no frame. The magic, length, batch number, checksum and record kind
+# of any frame have more.
 _USED_BYTES_MIN: Final = 8
 # A bad last frame that ends in this many zeros counts as an incomplete write, not as a record that ends in zeros.
 _CUT_BYTES_MIN: Final = 32
@@ -282,7 +283,7 @@ _pack_checksum = _CHECKSUM.pack
 
 @dataclass(slots=True)
 class Frame:
-    """A good frame of a file: `body` is padded with zeros, `end` is where the next one starts."""
+    """An intact frame (the records of one sync): `body` is padded with zeros, `end` is where the next one starts."""
 
     batch: int
     seed: int

@@ -1,4 +1,4 @@
-"""The mark of a member that may lack entries that it has acknowledged, because its log was damaged.
+"""The no-vote mark, which is set on a member whose damaged log may lack entries that it has acknowledged.
 
 The mark is a term, `lacks_before`. The member neither votes nor starts elections until its log has an entry of that
 term or a later one (raft/state.py). Then the mark is deleted.
@@ -19,18 +19,18 @@ SEQUENCE: Final = 2**64 - 1
 
 
 def read(disk: Disk, directory: str) -> Term:
-    """The mark; 0 if there is none. Raises OSError."""
+    """The term of the no-vote mark, or 0 if there is no mark file. Raises OSError."""
     return max(_terms(disk, directory), default=0)
 
 
 def write(disk: Disk, directory: str, lacks_before: Term) -> None:
-    """Replace the mark durably; 0 deletes it. Raises OSError."""
+    """Durably replace the file of the no-vote mark; a term of 0 deletes it. Raises OSError."""
     terms = _terms(disk, directory)
     if lacks_before:
         if lacks_before not in terms:
             disk.open(join(directory, segment_name(SEQUENCE, lacks_before)), create=True).close()
-        # The new mark must be durable before the old one is deleted. An earlier process may have created it without
-        # this sync.
+        # The new mark file must be durable before the old one is deleted. The sync is needed even if the file exists,
+        # because an earlier process may have crashed before its sync.
         disk.sync_directory(directory)
     for term in terms:
         if term != lacks_before:

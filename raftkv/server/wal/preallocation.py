@@ -73,8 +73,9 @@ class NextSegment:
         free_bytes = self._free_bytes()
         if free_bytes < size_bytes or free_bytes > self._free_bytes_refused:
             return free_bytes >= size_bytes
-        # A disk quota or the limit on open files can refuse a file although the file system has room. Only an attempt
-        # shows when that is over. No write makes such an attempt while writes are refused, so this method does.
+        # A disk quota or the limit on open files can refuse a file although the file system has room. Only creating a
+        # file shows when that is over. The log creates none while writes are refused, so this method tries now and
+        # then.
         self._questions += 1
         if self._questions % _PROBE_EVERY:
             return False

@@ -37,8 +37,8 @@ class LogFiles:
     newest: int  # The highest sequence number that any segment has had.
     copy: Vote | None  # The content of the file `vote`.
     is_copy_current: bool
-    mark: Term  # see mark.py
-    has_mark_file: bool  # If False, any mark comes from the file `vote`, where version 0.3.0 kept it.
+    mark: Term  # The member may not vote until its log has an entry of this term (mark.py). 0 if it may vote.
+    has_mark_file: bool  # If False, a non-zero `mark` comes from the file `vote`, where version 0.3.0 kept it.
 
     @property
     def damage(self) -> list[Corruption]:
@@ -58,8 +58,8 @@ class Recovered:
     cut_bytes: int = 0  # The size of the discarded torn tail, which an unfinished and unacknowledged sync left behind.
     segments: int = 0  # The number of segment files.
     repaired_frames: int = 0  # The number of frames in which a flipped bit was repaired.
-    lacks_before: Term = 0  # see mark.py
-    configuration: bytes = b""  # see vote.py
+    lacks_before: Term = 0  # The member may not vote until its log has an entry of this term (mark.py).
+    configuration: bytes = b""  # The encoded configuration in effect before the first entry (vote.py).
     # If set, the log had this damage, and this object holds what remains of it (damage.py).
     damage: Corruption | None = None
 
@@ -169,7 +169,7 @@ def contents(files: LogFiles) -> Recovered:
 
 
 def add_side_files(recovered: Recovered, files: LogFiles) -> None:
-    """Merge the file `vote` and the mark into the state that was recovered from the frames."""
+    """Merge the file `vote` and the no-vote mark (mark.py) into the state that was recovered from the frames."""
     hard_state, copy = recovered.hard_state, files.copy
     if copy is not None:
         if copy.is_newer_than(Vote(hard_state.term, hard_state.vote)):
@@ -181,7 +181,7 @@ def add_side_files(recovered: Recovered, files: LogFiles) -> None:
 
 
 def set_mark(recovered: Recovered, lacks_before: Term) -> None:
-    """Set the mark, and move the member to its term, which is later than all terms that the member took part in."""
+    """Set the no-vote mark (mark.py) to the term `lacks_before`, and move the member to that term if it is behind."""
     recovered.lacks_before = lacks_before
     if recovered.hard_state.term < lacks_before:
         recovered.hard_state.term, recovered.hard_state.vote = lacks_before, NO_NODE
@@ -211,7 +211,7 @@ def recover(files: LogFiles) -> Tail:
 
 def _make_durable(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
     """Make the end of the log durable as it was read, and the names of the files too."""
-    # The frame at 0 was durable before its file had a name, see segment.py.
+    # A segment's first frame needs no rewrite: it was synced before the file got its name (segment.py).
     if end.last_frame_offset > 0:
         file.pwritev((end.data[end.last_frame_offset : end.offset],), end.last_frame_offset)
     for offset in range(end.offset, end.used_until, _ZEROS_BYTES):

@@ -53,7 +53,7 @@ class Stretch:
 
 
 class Replay:
-    """Feed it every segment in order, then call `finish`."""
+    """Rebuilds the log from its segment files. Call `add_segment` for each one in order, then `finish`."""
 
     def __init__(self, sector_bytes: int = 512) -> None:
         self._sector_bytes = sector_bytes
@@ -85,7 +85,7 @@ class Replay:
         return end
 
     def interrupt(self, damage: Corruption) -> None:
-        """Record damage and begin a new stretch.
+        """Record damage and begin a new stretch (a run of intact frames).
 
         The state replayed so far may not be valid after the missing frames.
         """
@@ -111,7 +111,7 @@ class Replay:
                 continue
             damage = self._check_header(path, found) if end.offset == 0 else self._check_chain(path, end, found)
             if damage is not None:
-                # An intact frame in the wrong place was written for another file. The frames after it may be, too.
+                # An intact frame in the wrong place was written for another file. Later frames are suspect, too.
                 self.interrupt(damage)
                 return
             self._apply_frame(path, end.offset, found)
@@ -156,7 +156,7 @@ class Replay:
         if whole is None or (offset and self._is_chained and frame.link_of(whole) != (self.batch + 1, self.seed)):
             return None
         if offset and is_last and self._may_be_torn(data, offset):
-            return None  # see `_check_tail`
+            return None  # The frame may be a torn write instead. `_check_tail` decides.
         end.data = b"".join((data[:offset], whole, data[offset + len(whole) :]))
         end.repaired.append((offset, offset + len(whole)))
         return frame.decode(memoryview(end.data), offset)

@@ -23,7 +23,7 @@ PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to 
 NEWEST_NAME: Final = "newest"  # This file holds the number of the newest segment, so that its loss is noticed.
 DAMAGED_SUFFIX: Final = ".damaged"  # The segments of a damaged log get this suffix once a new log has replaced it.
 
-# The end of every segment is reserved for log start records, so that compaction works even on a full disk.
+# The end of every segment is kept free for records that move the log start, so that compaction works on a full disk.
 RESERVE_BYTES: Final = 16 * padded(MARK_BYTES)
 
 ADVICE: Final = f"do not edit or remove it by hand, and {REPLACE_MEMBER}"

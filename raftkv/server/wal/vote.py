@@ -40,7 +40,7 @@ class Vote:
 
     term: Term
     vote: NodeId
-    lacks_before: Term = 0  # Version 0.3.0 kept the mark (mark.py) in this field and never cleared it.
+    lacks_before: Term = 0  # Version 0.3.0 kept the no-vote mark (mark.py) here and never cleared it.
     configuration: bytes = b""  # Empty if the configuration is unknown.
 
     def is_newer_than(self, other: "Vote") -> bool:
@@ -105,7 +105,7 @@ def is_current(disk: Disk, directory: str) -> bool:
 
 
 def declare_current(disk: Disk, directory: str) -> None:
-    """Create the proof file, unless the disk is full. Raises OSError.
+    """Create the file that proves that `vote` is current, unless the disk is full. Raises OSError.
 
     Call this only once the whole file `vote` is current and durable.
     """

@@ -118,7 +118,7 @@ class Wal:
         self._vote_file: File | None = None
         self._vote = Vote(0, NO_NODE)  # The current content of the file `vote`.
         self._configurations: list[tuple[Index, bytes]] = []  # The configurations in the log, oldest first.
-        self._lacks_before: Term = 0  # the mark (mark.py)
+        self._lacks_before: Term = 0  # The term of the no-vote mark (mark.py), or 0.
 
     @staticmethod
     def exists(disk: Disk, directory: str) -> bool:
@@ -189,8 +189,8 @@ class Wal:
         wal._note_configurations(recovered.entries)
         wal._prepare()
         if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
-            # Only the file `vote` has this term and vote. The member will act on them, so they must also be in the log,
-            # where every version finds them.
+            # The file `vote` or the no-vote mark (mark.py) has a newer term or vote than the log. The member will act
+            # on it, so it is saved in the log too, because older versions read only the log.
             wal.write(hard_state, (), None)
             try:
                 wal.sync()
@@ -203,20 +203,20 @@ class Wal:
     def replace_damaged(cls, files: LogFiles, remains: Recovered, configuration: bytes, limits: Limits) -> "Wal":
         """A new log with the remains of a damaged one (damage.py). Raises NoSpace, DiskFailure.
 
-        Only the mark is written now, because another start would derive the same remains from the same files. The first
-        sync writes the new log as the next segment and then renames the old segments. `configuration` is the one in
-        effect before the first entry, or empty if it is unknown.
+        Only the no-vote mark (mark.py) is written now. After a crash, the next start recovers the same entries again.
+        The first sync writes the new log as the next segment and then renames the old segments. `configuration` is the
+        one in effect before the first entry, or empty if it is unknown.
         """
         disk, directory, index = files.disk, files.directory, remains.log_start_index
         *closed, last = [Segment(old.name, files.newest, 0, 0, is_of_damaged_log=True) for old in files.replay.segments]
         state = LogState(start_index=index, start_term=remains.log_start_term, last_index=index)
         try:
-            # The last segment has size 0 here, so nothing fits into it, and it is never written to.
+            # The damaged log's last segment was given size 0 above, so the first sync begins a new segment.
             file = disk.open(join(directory, last.name))
             tail = Tail(closed, last, file, 0, files.replay.batch + 1, 0, state)
             wal = cls(disk, directory, remains.identity, limits, tail)
             wal._set_mark(remains.lacks_before)
-            saved = damage.last_vote(files)  # The mark's term is not saved here, but with the new log.
+            saved = damage.last_vote(files)  # The new term, that of the no-vote mark, is saved later with the new log.
             wal._open_vote(Vote(saved.term, saved.vote, 0, remains.configuration), files)
         except OSError as error:
             raise _startup_error(f"the damaged log in {directory} cannot be replaced", error) from error
@@ -229,7 +229,7 @@ class Wal:
     def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
         """Bring the file `vote` up to date, whichever version wrote it last.
 
-        The mark must be durable. Raises OSError.
+        The no-vote mark (mark.py) must be durable first, because this erases the copy of version 0.3.0. Raises OSError.
         """
         self._vote = current
         self._vote_file = vote.open_file(self._disk, self._directory)
@@ -241,7 +241,7 @@ class Wal:
         vote.declare_current(self._disk, self._directory)
 
     def _set_mark(self, lacks_before: Term) -> None:
-        """Replace the mark durably; 0 deletes it. Raises OSError."""
+        """Durably replace the no-vote mark (mark.py); a term of 0 deletes it. Raises OSError."""
         mark.write(self._disk, self._directory, lacks_before)
         self._lacks_before = lacks_before
 
@@ -344,8 +344,8 @@ class Wal:
         """Drop the entries up to `index`, which must be synced. `term` is the term of that entry.
 
         The new log start is recorded durably, and then the segments without needed entries are deleted. On a full disk,
-        the record uses the segment's reserve only if it frees a segment; otherwise nothing happens. Raises NoSpace,
-        DiskFailure.
+        the record may use the spare bytes at the segment's end, but only if that frees a segment; otherwise nothing
+        happens. Raises NoSpace, DiskFailure.
         """
         self._check()
         if self._active.is_of_damaged_log:
@@ -431,7 +431,7 @@ class Wal:
         self._incomplete = _IncompleteFrame(header, body, checksum, batch)
 
     def _complete_frame(self) -> int:
-        """Write and sync the frame that was begun."""
+        """Write and sync the frame that `_start_frame` has encoded, and return its size."""
         begun = self._incomplete
         assert begun is not None, "there is a frame to complete"
         size_bytes = len(begun.header) + len(begun.body)
@@ -535,7 +535,7 @@ class Wal:
             self._fail(error)
 
     def _record_start(self, start: LogStart) -> None:
-        """Make the new log start durable in a frame of its own, using the segment's reserve if necessary."""
+        """Make the new log start durable in a frame of its own, in the segment's last RESERVE_BYTES if necessary."""
         state = self._synced.copy()
         state.start_index, state.start_term = start.index, start.term
         self._copy_configuration(start.index)
