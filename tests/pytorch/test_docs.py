@@ -13,11 +13,10 @@ from raftkv_jepsen.machines.waiting import wait_until
 from .conftest import finish, output_of, torch_environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PHASE_S_MAX = 1200  # twenty preemptions save for 500 s, and start torch 22 times
 PAGES = [DOCS / f"{name}.md" for name in ("quick-start", "torch", "spot-machines", "torchft", "torch-store")]
 ENDPOINTS = ("127.0.0.1:2379", "a:2379,b:2379,c:2379", "raftkv:2379")
 PROXY_PORT = "29500"
-PHASE_S_MAX = 600
+PHASE_S_MAX = 1200  # twenty preemptions save for 500 s, and start torch 22 times
 TORCHRUN = f'#!/bin/sh\nexec {sys.executable} -m torch.distributed.run "$@"\n'
 SRUN = """#!/bin/sh
 for task in $(seq $SLURM_JOB_NUM_NODES); do "$@" & tasks="$tasks $!"; done
