@@ -1,13 +1,13 @@
 """The client port: detects the protocol of each connection by its first bytes, and hands it to that protocol's handler.
 
-    RKV1                  the native protocol (wire/protocol.py); the handler gets every byte, the preface too
+RKV1                  the native protocol (wire/protocol.py); the handler gets every byte, the preface too
     GET, POST, ...        HTTP/1.1, once the head of the first request is complete
     PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a package for it is missing
     anything else         closed
 
 With a certificate the port accepts only TLS, and the first decrypted bytes decide in the same way. ALPN offers the same
-three. The hand-over is transport.set_protocol in the same process: no pipe and no copy, and the handler sees the
-client's address.
+three protocols. The hand-over is transport.set_protocol in the same process: no pipe and no copy, and the handler sees
+the client's address.
 """
 
 import asyncio
@@ -43,7 +43,8 @@ BACKLOG: Final = 1024
 HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
-FINAL_WRITE_TURNS: Final = 5  # At shutdown, tasks get this many turns of the event loop to write their last responses.
+# At shutdown, tasks get this many iterations of the event loop to write their last responses.
+FINAL_WRITE_TURNS: Final = 5
 # This many connections are accepted beyond client_connections_max, to serve health checks and to tell other clients why
 # they are refused.
 SURPLUS_CONNECTIONS_MAX: Final = 64
@@ -268,7 +269,8 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._seen += data
         protocol = detect_protocol(self._seen)
-        # The buffer budget is used up. Only a connection that has sent much is refused, in its own protocol.
+        # The buffer budget is used up. A connection that has sent SMALL_BYTES or more is refused, with an error in its
+        # own protocol.
         if not self._port.budget.add(len(data)) and protocol and len(self._seen) >= SMALL_BYTES:
             self._hand_over(refuse(protocol, self._port.budget.refusal()))
             return
@@ -277,14 +279,14 @@ class ProtocolDetector(asyncio.Protocol):
             is_tls = self._seen.startswith(TLS_HANDSHAKE)
             self._refuse("it starts TLS, but this port has no certificate" if is_tls else "unknown protocol")
         elif protocol and not (protocol == HTTP1 and self._head_is_incomplete()):
-            # Health checks are served even beyond the limit. Otherwise too many clients would get this member
-            # restarted.
+            # Health checks are served even beyond the limit. Otherwise a flood of clients would fail the liveness
+            # probe, and this member would be restarted.
             is_served = not self._is_surplus or (protocol == HTTP1 and _is_health_check(self._seen))
             self._hand_over(self._port.factories[protocol]() if is_served else refuse(protocol, self._port.refusal()))
 
     def _head_is_incomplete(self) -> bool:
-        # The head is handed over only when it is complete, so that the deadline of this port limits a slow first
-        # request, too.
+        # An HTTP connection is handed over only once its request headers are complete. So the deadline for the first
+        # bytes also covers a client that sends its headers slowly.
         seen = self._seen
         return b"\r\n\r\n" not in seen and b"\n\n" not in seen and len(seen) < HTTP_HEAD_BYTES_MAX
 
@@ -336,7 +338,8 @@ class Refusal(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)
         stream.write(self._reason)
-        # Closing a socket with unread input sends a reset, which can overtake the refusal. So the client closes first.
+        # Closing a socket with unread input sends a reset, which can overtake the refusal. So the server only
+        # half-closes, and waits for the client to close.
         if stream.can_write_eof():
             stream.write_eof()
         self._deadline = asyncio.get_running_loop().call_later(self.LINGER_S, stream.abort)

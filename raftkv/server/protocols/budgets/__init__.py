@@ -1,1 +1,1 @@
-"""The memory and the time that all connections of a member share."""
+"""Limits on the memory and the event loop time that all connections of a member share."""

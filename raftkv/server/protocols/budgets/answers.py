@@ -11,7 +11,7 @@ from raftkv.wire.etcd.statuses import RESOURCE_EXHAUSTED, Status
 
 STALL_S: Final = 10.0
 READ_BYTES_MIN: Final = 1 * MIB  # A client that reads less than this within STALL_S counts as stalled.
-# While the member is short of memory, a list is refused once it has grown to this size.
+# While the member is short of memory, a range response is refused once it has grown to this size.
 BUILT_BYTES_WHEN_SHORT: Final = 16 * MIB
 POLL_S: Final = 0.02  # Polling is needed because a transport does not report that its client has read some bytes.
 
@@ -32,9 +32,9 @@ class AnswerHolder:
 
 
 class ListTurn:
-    """The right to build a long list. Only one call holds it at a time.
+    """The exclusive right to build a long list (a range response of several pages). It works like a lock.
 
-    The turn ends when the last reference to this object is dropped, however the call ends.
+    The right is released when the last reference to this object is dropped, however the call ends.
     """
 
     __slots__ = ("__weakref__", "built_bytes")
@@ -47,7 +47,7 @@ class AnswerBudget:
     """One budget for the large answers of all connections of a member. It promises:
 
     - While it is used up, reads with large answers wait (replica/reads.py), and small reads go on.
-    - Lists of several pages are built one after the other, so that none waits for memory that another one holds. They
+    - Range responses of several pages (lists) are built one at a time, so that none waits for another's memory. They
       leave a quarter of the budget to shorter answers. A list that can never fit is refused, and a long one also when
       the whole member is short of memory.
     - A client that reads less than a MiB in ten seconds is disconnected if others wait for its memory.
@@ -58,8 +58,8 @@ class AnswerBudget:
         self.shortage: Callable[[], Overloaded | None] = lambda: None
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
-        # Each holder has a byte count and the time of its client's last progress (READ_BYTES_MIN read). The count is
-        # what was unread at that time, plus the answers added since.
+        # Each value is (bytes, time). The time is when the client last made progress, by reading READ_BYTES_MIN. The
+        # bytes are those that were unread at that time, plus the answers added since.
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()
         self._held_bytes = 0  # The unread bytes at the last `_count`, plus the answers added since.
         self._next_count_s = 0.0
@@ -80,7 +80,7 @@ class AnswerBudget:
         return self._has_room(self._bytes_max)
 
     def has_room_for_list(self) -> bool:
-        """Whether the list that is being built may grow by a page. If not, ask again after POLL_S."""
+        """Whether the range response that is being built may grow by a page. If not, ask again after POLL_S."""
         return self._has_room(self._list_bytes_max)
 
     def _has_room(self, bytes_max: int) -> bool:
@@ -114,26 +114,26 @@ class AnswerBudget:
             self._held_bytes += unread_bytes
 
     def refusal_of_list(self, built_bytes: int) -> Status | None:
-        """The error that ends a partly built list if it can never fit or memory is short; otherwise None."""
+        """The error that ends a partly built range response if it can never fit or memory is short; otherwise None."""
         if built_bytes >= self._list_bytes_max:
             most = f"{self._list_bytes_max // MIB} MiB, which is what this member has memory for"
             return Status(RESOURCE_EXHAUSTED, f"the answer is larger than {most}: set a limit, and read page by page")
         shortage = self.shortage() if built_bytes >= BUILT_BYTES_WHEN_SHORT else None
         return None if shortage is None else Status(RESOURCE_EXHAUSTED, shortage.message)
 
-    # Turns of long lists.
+    # Only one range response of several pages (a "list") is built at a time. The others wait for their turn.
 
     def take_turn(self) -> ListTurn | None:
-        """Take the turn to build a list of several pages.
+        """Try to take the exclusive right to build a range response of several pages.
 
-        Returns None while another list is being built or waits. Then call `wait_for_turn`.
+        Returns None while another call holds that right or waits for it. Then call `wait_for_turn`.
         """
         if self._turn is not None or self._waiting_lists:
             return None
         return self._new_turn()
 
     def wait_for_turn(self, start: Callable[[ListTurn], None]) -> None:
-        """Have `start` called when the lists before it are built."""
+        """Queue `start`. It is called with the ListTurn once all earlier range responses are built."""
         self._waiting_lists.append(start)
 
     def _new_turn(self) -> ListTurn:

@@ -25,7 +25,7 @@ class BufferingConnection:
 
 
 class BufferBudget:
-    """Counts the request bytes that wait for the rest of their message, for authentication or for their turn."""
+    """Counts the request bytes that wait for the rest of their message, for authentication or for event loop time."""
 
     __slots__ = ("_bytes_max", "_name", "_total", "bytes", "on_refused")
 

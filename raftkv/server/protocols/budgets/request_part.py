@@ -10,7 +10,7 @@ from raftkv.common.limits import KIB, Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
 from raftkv.errors.base import how_to_raise
 
-OVERHEAD_BYTES: Final = 64 * KIB  # Room for the framing, which request_bytes_max does not count.
+OVERHEAD_BYTES: Final = 64 * KIB  # Room for the msgpack envelope of a request, which request_bytes_max does not count.
 _ITEMS_MIN: Final = 8_192
 
 # The tables map msgpack's type bytes from 0xc0 to 0xdf to a size. In _FIXED it is the size of the value after the type
@@ -50,7 +50,7 @@ class RequestPart:
         self._limits = limits
         self._bytes_max = limits.frame_bytes_max + OVERHEAD_BYTES
         self._items_max = request_items_max(limits)
-        self._items_left = 1  # The number of items that were announced but not scanned yet.
+        self._items_left = 1  # The number of msgpack items still to scan. An array or map header adds to it.
         self._position = 0  # The offset of the next item. It may lie beyond the received bytes.
 
     def add(self, data: bytes | bytearray) -> bool:

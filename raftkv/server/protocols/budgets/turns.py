@@ -1,8 +1,8 @@
 """Shares the event loop among connections that send many requests at once.
 
-One read of a socket can bring tens of thousands of requests. A connection carries them out for `SLICE_S`, then waits
-for its next turn. In each turn of the event loop one waiting connection continues, so that everybody else waits for one
-slice at most.
+One read of a socket can bring tens of thousands of requests. A connection carries them out for `SLICE_S`, then queues
+up to continue later. In each iteration of the event loop one queued connection continues, so that other work waits for
+one time slice at most.
 """
 
 import asyncio
@@ -14,18 +14,18 @@ SLICE_S: Final = 0.002
 
 
 class RequestTurns:
-    """Shared by all client connections of a member."""
+    """The queue of connections that wait for event loop time. All client connections of a member share it."""
 
     __slots__ = ("_used_s", "_waiting", "slice_s")
 
     def __init__(self, slice_s: float = SLICE_S) -> None:
         self.slice_s = slice_s
         self._waiting: deque[Callable[[], None]] = deque()
-        self._used_s = 0.0  # The time that connections have used in this turn of the event loop.
+        self._used_s = 0.0  # The time that connections have used in this iteration of the event loop.
 
     @property
     def is_over(self) -> bool:
-        """Whether connections have used up the slice of this turn. Work that can be deferred must then wait."""
+        """Whether connections have used up the time slice of this loop iteration. Deferrable work must then wait."""
         return self._used_s >= self.slice_s
 
     def use(self, began_s: float) -> None:
@@ -35,7 +35,7 @@ class RequestTurns:
         self._used_s += perf_counter() - began_s
 
     def wait(self, resume: Callable[[], None]) -> None:
-        """Call `resume` in a later turn of the event loop."""
+        """Call `resume` in a later iteration of the event loop."""
         if not self._used_s and not self._waiting:
             asyncio.get_running_loop().call_soon(self._next)
         self._waiting.append(resume)

@@ -77,8 +77,8 @@ async def change_members(
 
     If the leader itself is to be removed, it first transfers leadership. The request then goes to the new leader.
 
-    The request is repeated while its outcome is unknown. The error `done_if` then means that an earlier attempt
-    succeeded, and the result is None. Raises RaftKVError.
+    The request is repeated while its outcome is unknown. If a repetition fails with the error type `done_if`, an
+    earlier attempt has succeeded, and the result is None. Raises RaftKVError.
     """
     loop = asyncio.get_running_loop()
     ends = loop.time() + server.api.timeout_ms(call.timeout_ms) / 1000

@@ -101,7 +101,8 @@ async def member_update(
 ) -> rpc.MemberUpdateResponse:
     """Change the peer address of a member. A running member overrides it with the address that it announces."""
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
-    # Repeating the request succeeds as well, so no error can mean that an earlier attempt succeeded.
+    # This change is idempotent, so no error signals that an earlier attempt succeeded. `Internal` is only a placeholder
+    # for `done_if`.
     members = await _change(server, call, mapping, Internal)
     return rpc.MemberUpdateResponse(header=server.header(0), members=members)
 

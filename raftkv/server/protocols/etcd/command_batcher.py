@@ -1,10 +1,10 @@
 """Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py).
 
-Each `flush` submits one group per kind of command.
+Each `flush` submits one Group (a batch of commands) per kind of command.
 
 Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this
 member. Writes and leader-only lease requests are forwarded to the leader, because clients of etcd do not follow
-redirects. A long range is read in pages and encoded in several turns of the event loop.
+redirects. A long range is read in pages and encoded over several iterations of the event loop.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class ResponseWriter(Protocol):
 
     @property
     def takes_answers(self) -> bool:
-        """False while responses would only queue up."""
+        """False while the client is not reading, so that more responses would only be buffered."""
         ...
 
     def on_response(self, tag: int, response: Reply) -> None:
@@ -71,7 +71,7 @@ class _Pending:
 
 
 class CommandBatcher:
-    """Submits commands in groups and hands their responses to a ResponseWriter. It is the groups' ResponseSink."""
+    """Submits commands in batches (Group), receives their answers, and hands the responses to a ResponseWriter."""
 
     def __init__(
         self,
@@ -123,7 +123,8 @@ class CommandBatcher:
         if limits is not self._limits:
             self._limits, self._key_bytes_max = limits, limits.key_bytes_max
             self._plain_value_bytes_max = plain_value_bytes_max(limits)
-        # A plain get or put is certainly valid and is never audited, so it skips both steps.
+        # A get or put without options and within the size limits skips validation and auditing, because it needs
+        # neither.
         if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
             command, self._key_bytes_max, self._plain_value_bytes_max
         ):
@@ -136,7 +137,7 @@ class CommandBatcher:
             on_answer = audit.begin(self._service, command, caller)
             if on_answer is not None:
                 self._audited[id(command)] = on_answer
-        # All commands of a group have the same caller.
+        # A batch has only one caller, so the collected commands are submitted when the caller changes.
         if caller != self._caller:
             self.flush()
             self._caller = caller
@@ -198,7 +199,7 @@ class CommandBatcher:
     # ResponseSink of replica/groups.py.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """Write the responses of the whole group, then end the batch. A group without a leader waits for one."""
+        """Write the responses to a batch of commands. A batch that failed for lack of a leader is retried later."""
         responses, pending = self._responses, self._pending
         if (
             answers[0][0] == FAILED
@@ -236,7 +237,7 @@ class CommandBatcher:
         responses.on_batch_end()
 
     def _without_cancelled(self, group: Group) -> Group | None:
-        """Remove cancelled calls from a group before it is submitted again. Returns None if no call is left."""
+        """Remove cancelled calls from a batch before it is submitted again. Returns None if no call is left."""
         wanted = [pair for pair in zip(group.request_ids, group.commands, strict=True) if pair[0] in self._pending]
         if len(wanted) < len(group.commands):
             self._finish_group(group)
@@ -261,7 +262,7 @@ class CommandBatcher:
     # Long ranges.
 
     def _start_page(self, tag: int, call: _Pending, command: Command, answer: Answer) -> bool:
-        """Encode the page in later turns of the event loop, then read the next.
+        """Encode the page in later iterations of the event loop, then read the next.
 
         Returns False if this short page is the whole range.
         """
@@ -276,8 +277,8 @@ class CommandBatcher:
                 return False
             if following is not None and call.turn is None:
                 call.turn = self._server.answer_budget.take_turn()
-                # Another list is being built. Keeping this page would take memory, so it is dropped and read again
-                # later.
+                # Only one long range response is built at a time, and another call is building one. Keeping this page
+                # would take memory, so it is dropped and read again later.
                 if call.turn is None:
                     self._server.answer_budget.wait_for_turn(partial(self._start_list, tag, call, command))
                     return True
@@ -287,7 +288,7 @@ class CommandBatcher:
         return True
 
     def _start_list(self, tag: int, call: _Pending, command: Command, turn: ListTurn) -> None:
-        """Start building the list now that the call has its turn, unless the call was cancelled."""
+        """Start reading a long range that had to wait for earlier ones, unless the call was cancelled."""
         if self._pending.get(tag) is call:
             call.turn = turn
             self._read_page(tag, call, command)

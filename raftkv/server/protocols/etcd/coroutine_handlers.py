@@ -17,7 +17,7 @@ ServerStreaming: TypeAlias = Callable[[EtcdServer, RpcCall, Any], AsyncGenerator
 
 
 def unary(answer: Unary) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
-    """The `open` of a Procedure with one request and one response."""
+    """Wrap a coroutine function as `Procedure.open`, for a call with one request and one response."""
 
     async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
         call.reply(await answer(server, call, request))
@@ -26,7 +26,7 @@ def unary(answer: Unary) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
 
 
 def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
-    """The `open` of a Procedure with one request and any number of responses.
+    """Wrap an async generator as `Procedure.open`, for a call with one request and any number of responses.
 
     The generator pauses while the client does not read.
     """

@@ -40,7 +40,7 @@ async def campaign(server: EtcdServer, call: RpcCall, request: pb.CampaignReques
             raise
     await wait_until_first(server, call.caller, request.name, entry, recipes.NOT_LEADER)
     elected = pb.LeaderKey(name=request.name, key=entry.key, rev=entry.revision, lease=lease)
-    # As in etcd, the revision is that of entering the queue.
+    # As in etcd, the header has the revision at which the candidate entered the queue.
     return pb.CampaignResponse(header=server.header(entry.store_revision), leader=elected)
 
 

@@ -2,7 +2,7 @@
 
 The status is SERVING until the member shuts down, even without a leader, because a restart would not help then.
 
-Whether clients should be sent to this member is the answer of /readyz.
+Use /readyz to decide whether clients should be sent to this member.
 """
 
 import asyncio

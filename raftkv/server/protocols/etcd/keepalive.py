@@ -3,9 +3,9 @@
 The response for a lease that does not exist has TTL 0, and the stream goes on. The stream ends with an error only if no
 leader answers in time. Requests that arrived before the client stopped sending are still answered.
 
-The requests of all streams within one turn of the event loop are one request to the leader: a client renews a lease
-about three times per TTL, and a member may have ten thousand leases. Renewing a lease twice does no harm, so a request
-whose answer was lost is sent again.
+The requests of all streams within one iteration of the event loop are combined into one request to the leader. This
+matters because a client renews a lease about three times per TTL, and a member may have ten thousand leases. Renewing a
+lease twice does no harm, so a request whose answer was lost is sent again.
 """
 
 import asyncio
@@ -112,7 +112,7 @@ class KeepAliveBatcher:
         self._added: dict[Caller, list[_Request]] = {}
 
     def add(self, request: _Request, caller: Caller) -> None:
-        """Queue the request. All requests of this turn of the event loop are sent together."""
+        """Queue the request. All requests of this iteration of the event loop are sent together."""
         if not self._added:
             asyncio.get_running_loop().call_soon(self._send_added)
         self._added.setdefault(caller, []).append(request)
@@ -143,7 +143,7 @@ class _Batch:
 
         A lease from before a restore or a recovery is sent as 0, which the leader reports as expired.
 
-        Clients of etcd do not compare cluster ids. Only this tells them that their locks may be gone.
+        Clients of etcd do not compare cluster ids. So only an expired lease tells them that their locks may be gone.
         """
         lease = self.api.view.leases.get(lease_id)
         return 0 if lease is not None and lease.is_restored else lease_id

@@ -34,7 +34,7 @@ _Response = TypeVar("_Response")
 def recipe_status(error: RaftKVError) -> Status:
     """The status for an error of a lock or election call.
 
-    It is Unknown, as in etcd, whose lock and election services call etcd through a client.
+    The code is Unknown, as in etcd, whose lock and election services pass on the errors of an internal client.
 
     The exception is a member that stops. That is Unavailable, like a lost connection, so the client may wait elsewhere.
     """
@@ -45,7 +45,7 @@ def recipe_status(error: RaftKVError) -> Status:
 def with_recipe_status(
     handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]],
 ) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]]:
-    """The handler, with the status of `recipe_status` for each error."""
+    """Wrap a handler so that each RaftKVError ends the call with the status from `recipe_status`."""
 
     async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> _Response:
         try:
@@ -129,7 +129,8 @@ async def wait_until_first(
     except BaseException as error:
         leaving = leave_in_background(server, entry)
         if isinstance(error, ShuttingDown):
-            # The client may ask another member as soon as it has the error. There it must not find the old entry.
+            # The error is raised only after the deletion. The client may retry at another member at once, and must not
+            # find its old queue entry there.
             await asyncio.wait([leaving])
         raise
 
@@ -178,14 +179,15 @@ async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: in
 
     No other client has an entry with this lease.
 
-    It is unknown whether the user was permitted to enter. So the user's permission is needed, but not a current login.
+    The delete runs with the user's permissions, because the user may not have been allowed to create the key. It works
+    even if the user's login has become invalid.
     """
     user = caller if caller.user is None else Caller(caller.user, NEVER_OUTDATED)
     await retry_until_known(server, builders.delete(recipes.key_of(name, lease)), user)
 
 
 def _run_in_background(server: EtcdServer, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-    """Run a clean-up that no call waits for. If it fails, the failure is logged and the lease ends the entry."""
+    """Run a clean-up that no call waits for. A failure is logged, and the entry then expires with its lease."""
     task = asyncio.get_running_loop().create_task(work)
     server.background_tasks.add(task)
     task.add_done_callback(lambda done: _on_background_task_done(server, done))

@@ -13,7 +13,7 @@ from raftkv.errors import RaftKVError, RequestTooLarge, TooManyOperations
 from raftkv.server.protocols.budgets.request_part import request_items_max
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
-SMALL_BYTES: Final = 32 * KIB  # a message of this size cannot have too many items
+SMALL_BYTES: Final = 32 * KIB  # A message up to this size is not checked, because it is cheap to decode.
 _BYTES_OR_TEXT: Final = (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING)
 _NOTHING: Final[Mapping[int, Any]] = {}
 

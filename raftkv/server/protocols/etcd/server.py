@@ -55,7 +55,10 @@ class EtcdServer:
         return self.calls.has_unary or bool(self.background_tasks)
 
     def status_of_refusal(self, error: RaftKVError) -> Status:
-        """The status for an error. Clients of etcd compare the text of an overload, so only the log names the limit."""
+        """The gRPC status for an error.
+
+        Clients of etcd match on the text, so an overload gets etcd's fixed text. The exceeded limit is only logged.
+        """
         if isinstance(error, Overloaded) and self._limiter.log_once_per(10, error.message):
             log.warning("refused a request of etcd's API: %s", error.message)
         return status_of(error)
@@ -64,8 +67,8 @@ class EtcdServer:
         """The error of a call that requires a leader (metadata `hasleader`) while this member has none; otherwise None.
 
         During a failover, a call waits instead of being refused. The clients of a crashed leader reconnect at just that
-        time, and Go's client gives up a watch after `no leader`. In etcd, they reach a member that has not noticed the
-        crash yet.
+        time, and Go's client gives up a watch after `no leader`. etcd does not refuse them either, because its members
+        have not noticed the crash by then.
         """
         if requires_leader(metadata) and self.api.service.is_leaderless:
             return status_of(NotLeader())

@@ -1,6 +1,6 @@
 """Watch: a stream for any number of watches.
 
-WatchStream is the RpcHandler of its call, and a sink of the watch hub (store/watch/delivery.py).
+WatchStream is the RpcHandler of its call, and receives events from the watch hub (store/watch/delivery.py).
 
 Watches start in the order of their requests, because clients expect the responses in that order. A live watch gets one
 response per revision; a watch that reads history gets many revisions in one. No revision is split over responses,
@@ -32,8 +32,8 @@ from raftkv.wire.identity import MEMBER
 from raftkv.wire.watching import check_watch
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
-# At most this many progress requests are pending per stream. Further ones get no response, as in etcd while it is
-# behind.
+# At most this many progress requests are pending per stream. Further ones get no response. etcd also ignores progress
+# requests while its watches lag.
 PROGRESS_REQUESTS_MAX: Final = 128
 FRAGMENT_BYTES_MAX: Final = 2 * 1024 * 1024  # etcd's request limit plus the overhead that it allows
 ENCODING: Final = "etcd"  # key of the encoded events in Batch.encoded
@@ -108,7 +108,7 @@ class _Watch:
 
 
 class WatchStream:
-    """The RpcHandler of one call. It is also the ResponseSink of a read that shows whether there is a leader."""
+    """The RpcHandler of one call. It also receives the answer to the barrier read of `_wait_for_leader`."""
 
     takes_answers = True
 
@@ -125,7 +125,8 @@ class WatchStream:
         self._next_id = 0
         self._waits_for_leader = False
         self._progress_requests = 0
-        # The hub has a pending progress request. Further ones are only counted meanwhile.
+        # This is true while a progress request waits in the watch hub. Further requests are only counted until it is
+        # answered.
         self._progress_is_asked = False
         self._has_ended = False
         self._progress_timer: asyncio.TimerHandle | None = None
@@ -239,7 +240,8 @@ class WatchStream:
             watch.request, watch.watch_id, error, self._server.header_ids(), self._server.api.view.revision
         )
         if watch.cancel_wanted and isinstance(error, Compacted):
-            # The client cancelled the watch before it learns of the compaction.
+            # The client has already cancelled the watch, so it gets a plain cancel response instead of the compaction
+            # error.
             watch.refusals[1:] = [self._response(watch.watch_id, canceled=True)]
         self._send_refusals()
 

@@ -1,6 +1,6 @@
 """Authorization of plain HTTP requests, by `Authorization: Basic ...` or a token of etcd's JSON gateway.
 
-Each page names a request of the native protocol (AUTHORIZED_AS in server.py) and needs the same permission.
+A page needs the same permission as the equivalent request of the native protocol (AUTHORIZED_AS in server.py).
 """
 
 from base64 import b64decode

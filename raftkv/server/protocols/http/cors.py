@@ -32,7 +32,7 @@ def is_preflight(request: web.BaseRequest) -> bool:
 
 
 def with_cors(request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
-    """The same response with the CORS headers. A response that has started has them already."""
+    """Add the CORS headers to the response, unless its headers were sent already."""
     if not response.prepared:
         response.headers.update(SERVER if is_same_origin_only(request.path) else {**CORS_HEADERS, **SERVER})
     return response

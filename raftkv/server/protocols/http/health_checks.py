@@ -37,7 +37,8 @@ async def _read(view: MemberStatusView, *, serializable: bool, may_be_overloaded
 
 
 async def _is_alive(view: MemberStatusView) -> str:
-    # No read is answered while this member waits for a snapshot or installs one, and a restart would only delay that.
+    # No read is answered while this member waits for a snapshot or installs one, and a restart would only delay the
+    # recovery. So the liveness check passes without a read.
     return "" if view.refusal_without_store() else await _read(view, serializable=True, may_be_overloaded=True)
 
 

@@ -1,4 +1,4 @@
-"""Counts what a client has sent over HTTP/1.1 until it is used: unfinished heads, bodies and WebSocket messages."""
+"""Counts the received HTTP/1.1 bytes that are not processed yet: partial headers, bodies and WebSocket messages."""
 
 from typing import Callable
 

@@ -11,7 +11,7 @@
 | /v3/... | the JSON gateway of the etcd API |
 
 Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another
-origin cannot send one without the browser asking first.
+origin cannot send one without a CORS preflight.
 """
 
 import asyncio
@@ -100,7 +100,8 @@ def build_http_server(
         try:
             no_store = view.refusal_without_store()
             if gateway is not None and gateway.serves(request):
-                # Without a store, the gateway itself refuses, in etcd's format (EtcdServer.authenticate).
+                # If this member has no store, the gateway refuses the request itself, in etcd's error format
+                # (EtcdServer.authenticate).
                 answer = await gateway.handle(request)
             elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
                 answer = _refusal(no_store, 503)
@@ -127,7 +128,7 @@ def build_http_server(
         if request.method not in allowed:
             return _wrong_method(request, allowed)
         caller = ANONYMOUS
-        # Without a store nobody can log in, and the status has only what is public.
+        # While this member has no store, nobody can log in, and the status has only public fields.
         if page in AUTHORIZED_AS and view.refusal_without_store() is None:
             command = builders.change_members({}) if request.method == "POST" else AUTHORIZED_AS[page]
             header, transport = request.headers.get("Authorization"), request.transport
@@ -265,7 +266,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
 
 
 async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    """The status as an HTML table. Programs get it, and browsers too while this member has no store."""
+    """The status as an HTML table. Browsers get the console instead, unless this member has no store."""
     ready, reason = view.readiness()
     rows = "".join(
         f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
@@ -347,8 +348,8 @@ class _Connection(web.RequestHandler, BufferingConnection):
         """Refuse the incomplete request with `error`, and ignore further input."""
         received, request, transport = self.received, self._current_request, self.transport
         received.refusal = error
-        # A WebSocket ends its call with the error. A running handler sees the end of its body, and then the error in
-        # `check_received`. If no handler runs yet, the refusal is written here.
+        # There are three cases. A WebSocket ends its call with the error. A running handler sees its request body end
+        # early, and then gets the error from `check_received`. If no handler runs yet, the refusal is written here.
         if received.on_refused is not None:
             received.on_refused(error)
         elif request is not None:

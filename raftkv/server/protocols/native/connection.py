@@ -1,8 +1,8 @@
 """The native protocol on the client port: msgpack frames (wire/protocol.py). This is the hot path of the daemon.
 
-The writes of one read of the socket become one group, and so do its reads. The responses to one log entry, or to one
-round of ReadIndex, leave in one write. Reading from the socket pauses while too many requests of the connection are in
-flight.
+The writes of one read of the socket become one batch (a Group), and its read requests become another. The responses to
+one log entry, or to one round of ReadIndex, leave in one write. Reading from the socket pauses while too many requests
+of the connection are in flight.
 """
 
 import asyncio
@@ -97,7 +97,7 @@ HELLO_TIMEOUT_S: Final = 5.0  # a connection without HELLO would hold a file des
 CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
 # At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
 _DECODED_MAX: Final = 1024
-# After this many requests that were handled one by one, `_receive_all` checks whether the rest must wait.
+# After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
 _SINGLES_PER_CHECK: Final = 16
 # A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
 _LARGE_READ_BYTES: Final = 32 * 1024
@@ -119,7 +119,7 @@ _pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
 class RequestBuffers:
     """The unpacker and the budgets that all native connections of a member share.
 
-    An unpacker takes 45 KB, so connections use the same one in turn. It never keeps a part of a request.
+    An unpacker takes 45 KB, so all connections share one. It holds no partial request between two reads.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class RequestBuffers:
 
 
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
-    """One client connection, from the preface on. It is the ResponseSink of its groups."""
+    """One client connection, from the preface on. It submits requests in batches (Group) and gets the answers."""
 
     def __init__(self, api: LocalApi, buffers: RequestBuffers | None = None) -> None:
         self._api = api
@@ -156,7 +156,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
         self._buffers = buffers or RequestBuffers(limits)
         self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
-        # Deferred request bytes. They wait for this connection's turn, or until answers have made room.
+        # Deferred request bytes. They wait for event loop time, or until fewer requests are in flight.
         self._waiting: bytearray | None = None
         self._has_turn = False  # A call of `_continue` is scheduled.
         self._held_bytes = 0  # The size of `_part` or `_waiting`, as counted in the budget.
@@ -179,7 +179,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._reading_paused = False
         # False while the client does not read; None once the connection is lost.
         self.takes_answers: bool | None = True
-        # These groups collect the requests of the current read of the socket until they are submitted.
+        # These batches collect the requests of the current read of the socket until they are submitted.
         self._writes = Group()
         self._reads = Group()
         self._serializable_reads = Group()
@@ -189,7 +189,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
+        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
         self._transport = stream
         self._descriptor = socket_of(stream)
         self._host = remote_host(stream.get_extra_info("peername"))
@@ -204,7 +204,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = None
         if self._watches is not None:
             self._watches.close()
-            self._watches = None  # This breaks a reference cycle, because the garbage collector rarely runs.
+            self._watches = None  # This breaks a reference cycle. The garbage collector runs too rarely to rely on.
         if self._counted_user is not None:
             self._api.authenticator.count_connection(self._counted_user, None)
             self._counted_user = None
@@ -232,14 +232,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                # Route 2: other connections are active, or the replica's turn is already scheduled or cannot be run
-                # from here. The requests are only submitted. The turn runs after all ready connections were read, so
-                # their requests share a batch.
+                # Route 2: other connections are active, or the replica's turn (one pass over its pending work) is
+                # already scheduled or cannot be run from here. The requests are only submitted. That pass runs after
+                # all ready connections were read, so their requests share a batch.
                 self._receive_requests(data)
                 return
-            # Route 3: the replica is idle, and no other connection is likely to add to the batch. The replica's turn
-            # runs right here, which saves an iteration of the event loop. Setting `is_awake` keeps the submitted
-            # requests from scheduling a second turn.
+            # Route 3: the replica is idle, and no other connection is likely to add to the batch. The replica processes
+            # the requests right here (`run_queue.turn`), which saves an iteration of the event loop. Setting `is_awake`
+            # keeps the submitted requests from scheduling a second pass.
             run_queue.is_awake = True
             try:
                 self._receive_requests(data)
@@ -283,7 +283,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return b""
 
     def _receive_requests(self, data: bytes | bytearray) -> None:
-        """Carry out all complete requests in `data`, as far as this turn allows, and keep the rest."""
+        """Carry out the complete requests in `data` until the time slice is used up, and keep the rest."""
         buffers = self._buffers
         if self._service.limits_in_force.native is not self._limits:
             self._adopt_limits()
@@ -301,8 +301,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 finally:
                     # The requests before a malformed frame are carried out, too.
                     received = self._receive_all(messages)
-                # The time slice is used up or the connection is full. The rest is deferred as bytes, which take less
-                # memory than decoded requests.
+                # The time slice is used up, or the connection is at its limits (`_is_full`). The rest is deferred as
+                # bytes, which take less memory than decoded requests.
                 if received < len(messages):
                     rest = data[decoded_from - begin :]
                     self._wait(rest[end_of_requests(rest, received, self._limits) :])
@@ -341,12 +341,12 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}")
 
     def _wait(self, data: bytes | bytearray) -> None:
-        """Defer these requests until `_continue`. `_update_reading` asks for a turn once the connection is not full."""
+        """Keep these requests for `_continue`, which `_update_reading` schedules once `_is_full` is false."""
         self._waiting = bytearray(data)
         self._count_held(len(data))
 
     def _continue(self) -> None:
-        """Carry out the deferred requests, now that this connection has its turn."""
+        """Carry out the deferred requests, now that this connection gets event loop time again."""
         self._has_turn = False
         if self._waiting is None or self._transport is None or self._transport.is_closing() or self._is_full():
             return
@@ -378,13 +378,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # All messages of one read of the socket.
 
     def _receive_all(self, messages: list[Any]) -> int:
-        """Take each run of plain puts or plain gets in one step, and other messages one by one.
+        """Handle consecutive plain puts or gets (those without options) in bulk, and other messages one by one.
 
         Returns the number of messages taken. The rest must wait, because the time slice is used up or the connection is
-        full.
+        at its limits (`_is_full`).
         """
         count, start = len(messages), 0
-        # So few messages gain nothing from runs. And only `_receive` checks whether this member has a store.
+        # Bulk handling does not pay off for one or two messages. It is also skipped if this member may have no store,
+        # because only `_receive` checks for that.
         if count <= 2 or self._service.may_lack_store:
             for message in messages:
                 self._receive(message)
@@ -423,7 +424,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return start
 
     def _add_puts(self, request_ids: Sequence[int], puts: Sequence[Command], timeout_ms: int) -> bool:
-        """Add plain puts to the current group. False if they do not fit into it."""
+        """Add plain puts to the current batch of writes. False if they do not fit into it."""
         writes = self._writes
         size_bytes = writes.size_bytes + plain_puts_bytes(puts)
         if size_bytes > self._limits.entry_bytes_max or len(writes.request_ids) + len(request_ids) > BATCH_COMMANDS_MAX:
@@ -454,13 +455,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         refusal = self._service.refusal_without_store()
         assert refusal is not None, "this member has no store"
         if operation == AUTHENTICATE:
-            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate
-            # later.
+            # The client keeps the connection after this refused login, to ask for the status. It becomes anonymous, so
+            # that later requests do not run as the user of its certificate instead.
             self._caller = at_address(ANONYMOUS, self._address)
         self._answer_now(request_id, failure(refusal))
 
     def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
-        # A plain put is certainly valid and is never audited, so it skips both steps.
+        # A put without options and within the size limits skips validation and auditing, because it needs neither.
         if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):
             try:
                 validate(command, self._limits)
@@ -638,7 +639,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._timer.cancel()
             self._timer = None
 
-    # Groups to the service, and their responses.
+    # Submitting batches of requests, and sending their responses.
 
     def _submit(self) -> None:
         service = self._service
@@ -663,7 +664,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:
-        """Count the group's requests as in flight, and set its deadline, caller and sink."""
+        """Count the batch's requests as in flight, and set its deadline, caller and sink."""
         self._in_flight += len(group.commands)
         group.deadline_ms = self._service.deadline(group.timeout_ms)
         group.caller = self._caller
@@ -671,7 +672,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return group
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """Send the answers of the whole group in one write."""
+        """Send the answers to a batch of requests in one write."""
         self._in_flight -= len(answers)
         self._in_flight_bytes -= group.size_bytes
         assert self._in_flight >= 0 and self._in_flight_bytes >= 0, "every group is answered once"
@@ -705,8 +706,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             or self._in_flight > limits.connection_in_flight_requests_max
             or self._in_flight_bytes > limits.connection_in_flight_bytes_max
         )
-        # Deferred requests are carried out before the socket is read again. A full connection asks for its turn only
-        # after answers have made room.
+        # Deferred requests are carried out before the socket is read again. A connection at its limits schedules them
+        # only after it has sent enough answers.
         if self._waiting is not None:
             if not must_pause and not self._has_turn:
                 self._has_turn = True

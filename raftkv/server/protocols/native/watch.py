@@ -1,7 +1,8 @@
 """Watches and waits of one native connection.
 
 The id of the WATCH_CREATE identifies the watch: its events are sent as answers to that id. Events for many watchers are
-packed once. While a client does not read its events, the hub pushes none to it, and later reads them from history.
+packed once. While a client does not read its events, the watch hub sends it none. The hub later reads the missed events
+from history.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ _pack: Callable[[Any], bytes] = new_packer().pack
 
 
 class NativeWatches:
-    """The watches and waits of one connection. A sink of the watch hub (store/watch/delivery.py)."""
+    """The watches and waits of one connection. It receives events from the watch hub (store/watch/delivery.py)."""
 
     def __init__(
         self,
@@ -158,7 +159,7 @@ class NativeWatches:
             self._answer(tag, failure(error))
 
 
-@lru_cache(maxsize=4)  # all ranks of a job send the same request
+@lru_cache(maxsize=4)  # The cache helps because all processes of a training job send the same request.
 def _wait_for_all(prefix: bytes, names: bytes, limits: Limits) -> Command:
     """The valid WAIT that a WAIT_VALUES stands for. Raises RequestTooLarge, and the errors of check_wait."""
     parts = names.split(b"\0", limits.wait_keys_max)

@@ -1,7 +1,7 @@
 """etcd's JSON gateway: the methods of the etcd API as POSTs of JSON, on the HTTP side of the client port.
 
 Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/reference/etcd-compat.md). All connections
-share one CommandBatcher, so the commands of one turn of the event loop share a log entry. Other unary methods open
+share one CommandBatcher, so the commands of one iteration of the event loop share a log entry. Other unary methods open
 their Procedure. Streams are in streams.py.
 """
 
@@ -44,7 +44,7 @@ class Gateway:
         self._is_scheduled = False
 
     def serves(self, request: web.BaseRequest) -> bool:
-        """Whether the path belongs to the gateway, even if no method has it."""
+        """Whether the path starts with a prefix of the gateway, even if it names no method."""
         return request.path.startswith(GATEWAY_PREFIXES)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:

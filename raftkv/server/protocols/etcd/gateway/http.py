@@ -63,7 +63,8 @@ def error_response(status: Status) -> web.Response:
 def refusal_status(error: RaftKVError) -> Status:
     """The gRPC status for a request that was refused before its body was read.
 
-    etcd's gateway lacks many of raftkv's limits. So an overload keeps raftkv's message, which names the limit.
+    etcd has no error text for many of raftkv's limits. So an Overloaded error keeps raftkv's message, which names the
+    limit.
     """
     return Status(RESOURCE_EXHAUSTED, error.message) if isinstance(error, Overloaded) else status_of(error)
 

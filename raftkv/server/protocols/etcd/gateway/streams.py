@@ -3,8 +3,8 @@
 Each response is one line in an HTTP chunk of its own, sent at once; the request body holds any number of JSON objects.
 
 The end of the body only ends the client's messages: a watch continues until the client closes the connection. An error
-in the body before the first message fails the call; a later one ends the client's messages, as in etcd. The same
-streams are offered as WebSockets, one message per frame.
+in the body before the first message fails the call; a later error only ends the client's side of the stream, as in
+etcd. The same streams are offered as WebSockets, one message per frame.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, S
 from raftkv.wire.identity import Caller
 
 BEARER: Final = "Bearer"
-MESSAGES_PER_TURN: Final = 32  # After this many messages of one client, other tasks get a turn of the event loop.
+MESSAGES_PER_TURN: Final = 32  # After this many messages of one client, the reader yields to the event loop.
 CLOSE_TIMEOUT_S: Final = 1.0
 
 

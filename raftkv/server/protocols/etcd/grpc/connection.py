@@ -1,6 +1,6 @@
 """One gRPC connection of an etcd client: every HTTP/2 stream becomes a call of the etcd API.
 
-A call that is a single command goes to the CommandBatcher: the commands of one read of the socket become one group, and
+A call that is a single command goes to the CommandBatcher: the commands of one read of the socket become one batch, and
 the responses of one log entry leave in one write. Any other call opens its Procedure (server/protocols/etcd/server.py).
 
 No call starts before its caller is authenticated. Bytes that wait for that, or for the rest of their message, are
@@ -71,8 +71,8 @@ if TYPE_CHECKING:
 
 # A closing connection is aborted after this time if its client does not read the last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# A gRPC connection gets this many time slices per turn. Its calls take longer than native requests, and gain more from
-# being batched.
+# A gRPC connection may process requests for this many time slices (budgets/turns.py) before it yields. Its calls take
+# longer than native requests, and gain more from being batched.
 SLICES: Final = 4
 # A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
 LARGE_READ_BYTES: Final = 32 * 1024
@@ -142,7 +142,8 @@ class CommandCall:
     timeout_ms: Milliseconds
     is_gzip: bool
     caller: Caller | None = None  # It is None until the caller is authenticated.
-    reader: MessageReader | None = None  # It is set only if the message is not one plain DATA frame.
+    # It is set only if the message is compressed or does not fill exactly one DATA frame.
+    reader: MessageReader | None = None
     request: Any = None  # The decoded request, while it waits for authentication.
     held_bytes: int = 0
     is_submitted: bool = False
@@ -226,7 +227,7 @@ class ProcedureCall:
             self.abort(DEADLINE_PASSED)
 
     def _run(self, step: Callable[[], None]) -> None:
-        """Run a step of the handler. An exception ends the call with its status."""
+        """Run a callback of the handler. An exception ends the call with its status."""
         try:
             step()
         except Exception as error:
@@ -322,9 +323,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         )
         self._inflate_budget = grpc_server.inflate_budget
         self._turns = grpc_server.turns
-        self._slice_ends_s = 0.0  # After this time, the remaining frames wait for a later turn of the event loop.
+        # After this time, the remaining HTTP/2 frames wait for a later iteration of the event loop.
+        self._slice_ends_s = 0.0
         self._has_turn = False  # A call of `_continue` is scheduled.
-        self._waiting_bytes = 0  # The bytes of unprocessed frames that are counted in the budget.
+        self._waiting_bytes = 0  # The bytes of unprocessed HTTP/2 frames that are counted in the budget.
         self.http2: Connection[RoutedRequest] = Connection(
             self,
             self._route,
@@ -348,7 +350,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     # asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
+        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
         self._transport = stream
         self._descriptor = socket_of(stream)
         self._batcher.host = remote_host(stream.get_extra_info("peername"))
@@ -370,7 +372,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._grpc_server.remove(self)
         if self._keepalive is not None:
             self._keepalive.stop()
-            self._keepalive = None  # This breaks a reference cycle, because the garbage collector rarely runs.
+            self._keepalive = None  # This breaks a reference cycle. The garbage collector runs too rarely to rely on.
         if self._close_timer is not None:
             self._close_timer.cancel()
         self._is_receiving = True  # This keeps `schedule_flush` from scheduling further writes.
@@ -388,15 +390,15 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._keepalive is not None:
             self._keepalive.received_at = now
         self._counts.received_bytes += len(data)
-        # A large read is deferred if this turn's time slice is used up and the budget has room to keep it. The
-        # suspended HTTP/2 layer then only buffers the data, and `_continue` processes it in a later turn. Every other
-        # read is processed now.
+        # A large read is deferred if the time slice of this loop iteration is used up and the buffer budget has room
+        # for the data. The suspended HTTP/2 layer then only buffers the data, and `_continue` processes it in a later
+        # iteration. Every other read is processed now.
         if len(data) >= LARGE_READ_BYTES and self._turns.is_over and self._buffer_budget.has_room(len(data)):
             self.http2.suspend()
         self._receive(data, int(now * 1000))
 
     def _continue(self) -> None:
-        """Process the deferred frames, now that this connection has its turn."""
+        """Process the deferred HTTP/2 frames, now that this connection gets event loop time again."""
         self._has_turn = False
         if self._transport is None or self._transport.is_closing() or self._is_full():
             return
@@ -486,8 +488,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if transport is None or transport.is_closing():
             return
         must_pause = self._is_full()
-        # Deferred frames are processed before the socket is read again. A full connection asks for its turn only after
-        # responses have made room.
+        # Deferred frames are processed before the socket is read again. A connection at its limits (`_is_full`)
+        # schedules them only after it has sent enough responses.
         if self.http2.is_suspended:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -503,7 +505,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _is_full(self) -> bool:
         """Whether reading must pause, because too many requests are in flight or the client reads no responses."""
         batcher, limits = self._batcher, self._limits
-        # While responses wait for the client's window, reading must go on: the window updates arrive that way.
+        # While responses wait for the client's flow-control window, reading must continue, so that WINDOW_UPDATE frames
+        # are received.
         waits_for_window = self._sender.queued_bytes > limits.connection_write_buffer_bytes_max
         return not self._transport_takes or (
             not waits_for_window
@@ -524,7 +527,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return RoutedRequest(head, procedure, self._counts.of(head.path) if procedure else None, failure)
 
     def on_request(self, stream: Stream, routed: RoutedRequest) -> None:
-        # The time slice is used up. This request still starts, and the following frames wait for a later turn.
+        # The time slice is used up. This request still starts, and the following frames wait for a later iteration of
+        # the event loop.
         if perf_counter() > self._slice_ends_s:
             self.http2.suspend()
         procedure, counts = routed.procedure, routed.counts
@@ -569,7 +573,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _on_authenticated(
         self, stream: Stream, call: CommandCall | PendingAuthCall, found: Caller | RaftKVError
     ) -> None:
-        """Called within `on_request`, or later when this member has not applied the entry of the token yet."""
+        """Continue or refuse a call once its caller is known.
+
+        This usually runs within `on_request`. It runs later if this member has yet to apply the token's log entry.
+        """
         if stream.context is not call:
             return
         if isinstance(found, RaftKVError):
@@ -839,8 +846,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def announce_shutdown(self) -> None:
         """Ask the client to open new calls on another connection. Calls that are already on their way are served.
 
-        Watches end at once. If the process were killed after the announcement, Go's client would see an error of the
-        kind `Unknown` on them, and never reopen them.
+        Watches end at once. If they stayed open and the process were killed after the GOAWAY, Go's client would get the
+        status `Unknown` and never reopen them.
         """
         self.http2.announce_shutdown()
         for stream in list(self.http2.streams.values()):
@@ -849,6 +856,6 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self.schedule_flush()
 
     def refuse_new(self) -> None:
-        """Refuse new calls, once the client has had time to read the announcement."""
+        """Refuse new calls, once the client has had time to read the GOAWAY of `announce_shutdown`."""
         self.http2.refuse_new()
         self.schedule_flush()

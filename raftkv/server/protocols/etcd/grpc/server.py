@@ -105,7 +105,7 @@ class GrpcServer:
                 connection.end_streams_without_leader()
 
     def _limit_streams(self) -> None:
-        """While the connections together have more calls open than allowed, limit each of them to an equal share."""
+        """While more calls are open in total than allowed, divide the limit equally among the connections."""
         limits = self.server.api.limits
         open_streams = sum(len(connection.http2.streams) for connection in self._connections)
         was_over, self._is_over = self._is_over, open_streams > limits.http2_streams_total_max

@@ -95,7 +95,7 @@ def _fill(message: Message, value: Any, depth: int) -> None:
             _fill_list(getattr(message, field.name), field, item, depth)
         elif field.is_message:
             inner = getattr(message, field.name)
-            inner.Clear()  # the later spelling replaces it
+            inner.Clear()  # If the field occurs in both spellings, the later one replaces the earlier.
             inner.SetInParent()
             _fill(inner, item, depth - 1)
         else:

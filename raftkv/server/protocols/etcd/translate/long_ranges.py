@@ -2,8 +2,8 @@
 
 raftkv cuts an answer at `range_reply_bytes_max` and sets `more`. etcd cuts only at the limit in the request, so its
 clients ignore `more` unless they set a limit. The handler therefore reads the following pages itself, at the same
-revision. Encoding is split over several turns of the event loop, so that other requests do not wait. The encoded parts
-can be concatenated, in protobuf as well as in JSON.
+revision. Encoding is split over several iterations of the event loop, so that other requests do not wait. The encoded
+parts can be concatenated, in protobuf as well as in JSON.
 """
 
 from typing import Any, Callable, Final, Sequence, TypeAlias
@@ -70,7 +70,7 @@ class LongRange:
         self.head = rpc.RangeResponse(count=first[4])
         stamp(self.head.header, ids, first[1])
         self.parts: list[bytes] = []
-        self.size_bytes = 0  # of the parts
+        self.size_bytes = 0  # The total size of `parts`.
         self._encode_part = encode_part
         self._page: Sequence[Any] = ()
         self._encoded_count = 0

@@ -142,12 +142,13 @@ def _operation(operation: rpc.RequestOp) -> Command:
 
 
 def compact_command(request: rpc.CompactionRequest) -> Command:
-    """`physical` is ignored: it would wait until the space is free, which raftkv frees in small steps."""
+    """`physical` (wait until the space is freed) is ignored, because raftkv frees the space gradually."""
     return [COMPACT, _NO_SEQUENCE, request.revision]
 
 
 def lease_grant_command(request: rpc.LeaseGrantRequest) -> Command:
-    # The clamp keeps an out-of-range TTL out of range. Later it is refused if too large, or raised to the minimum.
+    # The TTL is clamped to one second above the maximum, so that a TTL that is too large is still refused later. A TTL
+    # that is too small is later raised to the minimum.
     ttl_seconds = min(max(request.TTL, 0), _TTL_SECONDS_MAX + 1)
     return [LEASE_GRANT, _NO_SEQUENCE, request.ID, ttl_seconds * 1000]
 

@@ -1,8 +1,8 @@
 """Translates answers of raftkv into responses of etcd. Failures are in statuses.py.
 
-Headers are etcd's, with their peculiarities: the header of an operation in a transaction has only a revision, and that
-of a nested transaction is present but empty. Messages are filled in place; building the parts first takes two to four
-times as long.
+Headers copy etcd's quirks: the header of an operation in a transaction has only a revision, and the header of a nested
+transaction is present but empty. Messages are filled in place; building the parts first takes two to four times as
+long.
 """
 
 from typing import Any, NamedTuple, Sequence
