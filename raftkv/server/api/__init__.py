@@ -1,1 +1,1 @@
-"""The interface of a member for its protocols, the console and the upkeep of jobs. Start with LocalApi in local.py."""
+"""A member's in-process API, used by its protocols, the console and job maintenance. Start with local.py."""

@@ -3,7 +3,7 @@
 None of them is on the hot path.
 
 Each handler checks the shape of its command and calls `done` once with the answer, now or later. A new request needs a
-handler, a row in HANDLERS, and its place in audit.py.
+handler, a row in HANDLERS, and an entry in AUDITED or NOT_AUDITED (audit.py).
 """
 
 from functools import partial
@@ -35,7 +35,7 @@ Done: TypeAlias = Callable[[Answer], None]
 
 
 def answer_bytes(command: Command) -> int:
-    """The bytes that the answer will take, for the connection's in-flight limit. Only a BACKUP_READ has any."""
+    """The expected size of the answer, for the connection's in-flight limit. It is 0 except for a BACKUP_READ."""
     if command[0] != BACKUP_READ or len(command) != 4 or type(command[3]) is not int:
         return 0
     return max(0, min(command[3], PIECE_BYTES_MAX))
@@ -49,8 +49,8 @@ class AdminRequest(NamedTuple):
     done: Done
     caller: Caller
     is_abandoned: Callable[[], bool]
-    # This tells whether the client is gone, and stays valid after the answer. etcd's streams do not need it, because
-    # they close their backups themselves.
+    # Unlike `is_abandoned`, this check stays valid after the answer. It shows when the client of an open backup has
+    # disconnected. The etcd API does not set it, because its snapshot stream closes the backup itself.
     is_disconnected: Callable[[], bool] = lambda: False
 
 
@@ -59,7 +59,7 @@ def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
     operation = request.command[0]
     if operation in audit.AUDITED:
         request = request._replace(done=partial(_audit_and_answer, request))
-    # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
+    # A ping reveals nothing. While this member has no store, nobody can log in, and the status has only public fields.
     is_public = operation == PING or (operation == STATUS and api.service.no_store is not None)
     if api.service.access.is_on and not is_public:
         try:

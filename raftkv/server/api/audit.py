@@ -51,7 +51,8 @@ AUDITED: Final[dict[int, Row]] = {
     pools.POOL_DELETE: Row("pool.delete", 2),
     # Only the release of another user's request is audited.
     pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),
-    # Only a transaction that breaks a lock is audited. The positions refer to the list that `begin` builds.
+    # Only a transaction that breaks a lock is audited. The positions refer to [TXN, key, token], which `begin` builds
+    # from the transaction.
     commands.TXN: Row("lock.break", 1, {"token": 2}),
     commands.LIMITS_SET: Row("limits.set", 0, {"limits": 2}),
     commands.COMPACT: Row("compact", 2),
@@ -76,12 +77,12 @@ NOT_AUDITED: Final = frozenset(
     }
 )
 
-# Numbers that are shown as words, by the name of the detail.
+# For these details, the audit line shows a word instead of the number in the command.
 _WORDS: Final[dict[str, dict[int, str]]] = {
     "permission": {users.READ: "read", users.WRITE: "write", users.READWRITE: "readwrite"},
     "alarm": {NOSPACE: "NOSPACE", CORRUPT: "CORRUPT"},
 }
-# After these errors nothing was decided, and the client asks again.
+# These errors get no audit line, because the request had no effect and the client retries it.
 _TRIED_AGAIN: Final = frozenset(
     {"not_leader", "no_quorum", "unreachable", "shutting_down", "session_expired", "membership_busy"}
 )
@@ -102,7 +103,7 @@ def begin(service: Service, command: Command, caller: Caller, session: bytes | N
     if operation not in AUDITED or caller.user == MEMBER_USER:
         return None
     if operation == TXN:
-        # The client's engine for etcd sends a transaction as the only operation of another one.
+        # Over etcd's API, raftkv's client wraps the transaction in an outer one, as its only operation.
         is_wrapped = len(command[3]) == 1 and command[3][0][0] == TXN
         hold = broken_hold(command[3][0] if is_wrapped else command)
         if hold is None:
@@ -115,7 +116,7 @@ def begin(service: Service, command: Command, caller: Caller, session: bytes | N
 
 
 def _unwrap(on_answer: OnAnswer, answer: Answer) -> None:
-    """Pass on the answer of the inner transaction. If the outer one did not succeed, it was a repetition."""
+    """Pass on the answer of the inner transaction. A failed outer comparison means a retry, which is skipped."""
     if answer[0] != OK:
         on_answer(answer)
     elif answer[2]:
@@ -137,7 +138,7 @@ def _once(command: Command, session: bytes | None, write_line: OnAnswer) -> OnAn
 
 
 def finish(pending: dict[int, OnAnswer], answered: Sequence[Command], answers: Sequence[Answer]) -> None:
-    """Pass each answer of a group to its callback from `begin`. `pending` has the callbacks by command `id()`."""
+    """Pass each answer of a batch to its audit callback. `pending` maps a command's `id()` to the result of `begin`."""
     for command, answer in zip(answered, answers, strict=True):
         if (on_answer := pending.pop(id(command), None)) is not None:
             on_answer(answer)

@@ -1,4 +1,4 @@
-"""Lets a coroutine wait for events of a few keys. A sink of the watch hub (store/watch/delivery.py).
+"""Lets a coroutine wait for events of a few keys. The watch hub delivers them (store/watch/delivery.py).
 
 async with EventWaiter(api, caller) as waiter:
     waiter.watch(key, range_end, start_revision)
@@ -59,17 +59,17 @@ class EventWaiter:
         self._watching.open(command, self, 0, deadline_ms, self._caller)
 
     async def events(self) -> list[list[Any]]:
-        """Wait for events; returns [kind, key-value, None] of each since the last call. Raises WatchInterrupted."""
+        """Wait for new events, and return each as [kind, key-value, None]. Raises WatchInterrupted."""
         while not self._batches:
             if self._error is not None:
                 raise WatchInterrupted(self._error)
             self._changed.clear()
             await self._changed.wait()
         batches, self._batches = self._batches, []
-        self._api.service.run_queue.schedule()  # the hub may send further events
+        self._api.service.run_queue.schedule()  # The buffer is empty again, so the watch hub may deliver more events.
         return [event for batch in batches for event in batch]
 
-    # Sink of the watch hub.
+    # Callbacks of the watch hub, which delivers the events.
 
     @property
     def takes_events(self) -> bool:

@@ -7,7 +7,8 @@ from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import SHARE_PERCENT, Tally
 
-NOTICE_PERCENT: Final = SHARE_PERCENT  # Below this usage, no user is refused for exceeding its share of a limit.
+# A limit is reported from this usage on. Below it, no user is refused for using too large a part of the limit.
+NOTICE_PERCENT: Final = SHARE_PERCENT
 ROLES_SHOWN_MAX: Final = 10
 
 

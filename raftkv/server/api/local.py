@@ -1,4 +1,4 @@
-"""The interface of a member for its protocols, the console and the upkeep of jobs. It depends on no protocol.
+"""A member's in-process API, used by its protocols, the console and job maintenance. It depends on no protocol.
 
 admin.py carries out the admin requests on it, such as status and backups. An EventWaiter waits for changes of keys.
 """
@@ -46,7 +46,7 @@ class LocalApi:
 
     @property
     def limits(self) -> Limits:
-        """The current limits, with the largest values of any protocol. A stricter protocol checks its own limits."""
+        """The current limits, as loose as any protocol allows. A stricter protocol checks its own limits."""
         return self.service.limits_in_force.any_protocol
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
@@ -65,7 +65,7 @@ class LocalApi:
         return await waiter.answer()
 
     async def change_members(self, wanted: Any, caller: Caller) -> Answer:
-        """Change the membership as the mapping of a CHANGE_MEMBERS says. Only the leader does it: nothing is forwarded.
+        """Apply the membership change `wanted` (the argument of CHANGE_MEMBERS). A follower does not forward it.
 
         The caller checks the permission. A refusal is returned as a failure. Raises InvalidRequest for a bad mapping.
         """
@@ -84,7 +84,7 @@ class LocalApi:
         return await waiter.answer_or_failure()
 
     def move_leader(self, target: str, done: Callable[[Answer], None]) -> None:
-        """Transfer leadership to a member, given by name or id. An empty `target` lets the core choose."""
+        """Transfer leadership to a member, given by name or id. An empty `target` lets Raft choose."""
         leadership = self._member.replica_loop.leadership
         if not target:
             leadership.transfer(None, done)
@@ -117,7 +117,10 @@ def check_command(command: Command, limits: Limits) -> None:
 
 
 class _PatientWaiter(AnswerWaiter):
-    """Waits for a leader if there is none. `on_answer` is called even if the client has gone."""
+    """An AnswerWaiter that retries its command once a leader is known, if there was none.
+
+    `on_answer` is called even if the client has gone.
+    """
 
     def __init__(self, service: Service, on_answer: audit.OnAnswer | None) -> None:
         super().__init__()

@@ -1,9 +1,9 @@
 """The reports that members exchange for the console: status, disk, clients, recent rates and the times of revisions.
 
-A member asks over its peer connections. They are trusted, so this works with any setup of TLS and users. It asks only
-while the console is in use, and once after its start. A member of an older version refuses the request, which still
-shows that it is running. Members use the same requests to compare their stores regularly (storage/comparison.py), and
-to tell each other which long ranges clients list (long_ranges.py).
+A member asks over its peer connections. Those need no login, so this works with any setup of TLS and users. A member
+asks only while the console is in use, and once after its start. A member of an older version refuses the request, which
+still shows that it is running. Members use the same requests to compare their stores regularly (storage/comparison.py),
+and to tell each other which long ranges clients list (long_ranges.py).
 """
 
 import asyncio
@@ -34,7 +34,8 @@ FIRST_PATIENCE_S: Final = 0.7  # This replaces PATIENCE_S when the last report o
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
 WRITERS_MAX: Final = 100  # The most writers in one report.
-# Shorter ranges are not reported, because sorting one takes only some tens of milliseconds.
+# Only ranges with at least this many keys are reported to other members, which then sort them in advance. A shorter
+# range can be sorted on demand in some tens of milliseconds.
 LONG_RANGE_KEYS: Final = 10_000
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
 _SILENT: Final = "it is connected, but does not react"
@@ -74,7 +75,7 @@ class MemberReports:
         self._loop = asyncio.get_running_loop()
         self._peers: dict[NodeId, _Peer] = {}
         self._reading_times: asyncio.Task[None] | None = None
-        # This is called when another member builds a usage report.
+        # This is called when another member asks for this member's write rates, to build its usage report.
         self.on_usage_asked: Callable[[], None] = lambda: None
         member.service.answer_report = self._answer
 
@@ -128,7 +129,7 @@ class MemberReports:
             peer.asking = None
 
     async def _read_piece(self, member: NodeId, revision: Revision, place: bytes) -> Piece | None:
-        """Ask a member for a piece that storage/comparison.py compares.
+        """Ask a member for the checksum of one part of its store, for the comparison in storage/comparison.py.
 
         Returns None if the member runs an older version or cannot answer.
         """
@@ -139,7 +140,7 @@ class MemberReports:
         return (piece[0], piece[1]) if isinstance(piece, list) else None
 
     async def write_rates_of_others(self) -> list[WriteRate]:
-        """The writers of the other members. Those that are down, slow or of an older version are left out."""
+        """The write rates of the other members' clients. Members that are down, slow or too old are left out."""
         return [WriteRate(*row) for row in await self._rows_of_others(WRITERS)]
 
     async def long_ranges_of_others(self) -> list[KeptRange]:
@@ -167,7 +168,7 @@ class MemberReports:
         return (await waiting.answer())[1]
 
     async def _read_times(self) -> None:
-        """Learn from another member when the revisions before this start were applied."""
+        """Learn from another member when the revisions from before this process started were applied."""
         own_id = self._view.header_ids[1]
         for member in [member["id"] for member in self._view.members() if member["id"] != own_id]:
             try:
@@ -176,7 +177,7 @@ class MemberReports:
                 continue
 
     def _answer(self, command: Command) -> Answer:
-        """Answer another member. A bug in a report is no reason for this one to stop."""
+        """Answer another member's request for a report. A bug is only logged, and does not stop this member."""
         try:
             if command[1] != FIGURES and (refusal := self._service.refusal_without_store()) is not None:
                 return failure(refusal)

@@ -1,4 +1,4 @@
-"""This member's status, readiness, errors and Hello, the same for all client protocols."""
+"""This member's status, readiness, errors and handshake reply (Hello), shared by all client protocols."""
 
 import asyncio
 import time
@@ -65,7 +65,7 @@ class HealthCheckStats:
     """Results of health checks, for /metrics. The names of the checks are a fixed set."""
 
     def __init__(self) -> None:
-        self.healthy = 0  # answers of /health
+        self.healthy = 0  # The number of healthy answers of /health.
         self.unhealthy = 0
         self.results: dict[tuple[str, str], bool] = {}  # the latest result by kind and name
         self.counts: dict[tuple[str, str, bool], int] = {}  # by kind, name and result
@@ -80,7 +80,8 @@ READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
 READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
 
-# These status fields are public: the Hello and /metrics reveal them without a login. None of them describes the store.
+# These status fields are public: the handshake reply (Hello) and /metrics reveal them without a login. None of them
+# describes the store.
 PUBLIC_FIELDS = frozenset(
     {
         *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
@@ -91,7 +92,10 @@ PUBLIC_FIELDS = frozenset(
 
 
 def _without_details(error: str) -> str:
-    """A status error for callers without a login. Its code is in /metrics, but its text may name files or addresses."""
+    """Reduce a status error to its code for callers without a login.
+
+    The code is public, because /metrics shows it. The text may name files or addresses.
+    """
     code, _, text = error.partition(": ")
     return error if not text or code == "repairing" else f"{code}: the log of this member has the details"
 
@@ -124,12 +128,12 @@ class MemberStatusView:
 
     @property
     def is_founded(self) -> bool:
-        """Whether this member has applied the founding of its cluster, and so has the cluster's id."""
+        """Whether this member has applied the log entry that bootstraps the cluster and sets its id."""
         return self._storage.store.cluster_id != 0
 
     @property
     def _cluster_id(self) -> int:
-        """The cluster id, which is known even without a store. It is 0 while the cluster is new to this member."""
+        """The cluster id, which is known even without a store. It is 0 until this member first learns it."""
         return self._storage.store.cluster_id or self._member.membership.cluster_id
 
     def refusal_without_store(self) -> RaftKVError | None:
@@ -191,7 +195,8 @@ class MemberStatusView:
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]
-        # Before the first leader there are no users, and the errors are all that says why there is no leader.
+        # Error details are hidden, except before the cluster's first election. No users exist then, and only the
+        # details explain why no leader is elected.
         if no_store is not NoStore.FOUNDING or self.knows_leader:
             errors = list(dict.fromkeys(map(_without_details, errors)))
         return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
@@ -251,7 +256,7 @@ class MemberStatusView:
     def _lacks(self) -> str:
         """Which data this member lacks: "entries", "store" or "".
 
-        A store that is rebuilt from a damaged log waits for entries.
+        A member that rebuilds its store from a damaged log reports "entries", because it waits for the lost entries.
         """
         if self._raft.lacks_before and not self._raft.lacks_store:
             return "entries"
@@ -287,7 +292,7 @@ class MemberStatusView:
         }
 
     def member_records(self) -> list[dict[str, Any]]:
-        """The members as in the answer to CHANGE_MEMBERS."""
+        """The stored record of each member plus a `voter` flag, as in the answer to CHANGE_MEMBERS."""
         voters = self._raft.configuration.voters
         return [record | {"voter": record["id"] in voters} for record in self._storage.store.members()]
 
@@ -389,7 +394,7 @@ class MemberStatusView:
         return True, "ok"
 
     def hello(self) -> dict[str, Any]:
-        """The Hello of the native protocol."""
+        """The reply to HELLO, the first request on a connection of the native protocol."""
         limits = self._service.limits_in_force.native
         return {
             "protocol": PROTOCOL_VERSION,

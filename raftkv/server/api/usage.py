@@ -19,13 +19,15 @@ from raftkv.wire.identity import Caller
 log = logging.getLogger("raftkv.usage")
 
 ROWS_MAX: Final = 10  # A report lists at most this many prefixes, and this many writers.
-PREFIXES_KEPT: Final = 100  # More prefixes are kept than shown, because a user's own need not be among the largest.
+# More prefixes are kept than shown, because a user sees only those it may read, and they may not be the largest.
+PREFIXES_KEPT: Final = 100
 STEP_PAUSE_S: Final = 0.002
-# A report waits this long for a running count. Then it uses the previous count, or the partial first one.
+# A report waits this long for a running scan of the store. Then it uses the previous result, or the partial result if
+# this is the first scan.
 PATIENCE_S: Final = 1.5
 LOG_INTERVAL_S: Final = 60
-# Each pair is (seconds, factor). A count is reused for that many seconds, or for the factor times its own duration if
-# that is longer.
+# Each pair is (seconds, factor). The result of a scan is reused for that many seconds, or for the factor times the
+# scan's duration if that is longer.
 REUSE_FOR_PEOPLE: Final = 2, 10
 REUSE_FOR_METRICS: Final = 60, 100
 
@@ -37,7 +39,7 @@ class Usage:
         self._member = member
         self._rates_of_others = rates_of_others
         self._loop = asyncio.get_running_loop()
-        self._census: Census | None = None  # The count in progress, if any.
+        self._census: Census | None = None  # The scan of the store that is in progress, if any.
         self._counting: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._prefixes: list[PrefixUsage] | None = None
@@ -91,12 +93,12 @@ class Usage:
         }
 
     def prefixes_for_metrics(self) -> list[PrefixUsage]:
-        """The last count, without regard to permissions. Starts the next one if it is due."""
+        """The largest prefixes from the last scan, regardless of permissions. Starts the next scan if it is due."""
         self.count_for_metrics()
         return _first_rows(self._prefixes or [])
 
     def count_for_metrics(self) -> None:
-        """Start a count if one is due, so that the next scrape has it."""
+        """Start a scan of the store if one is due, so that the next scrape of /metrics has its result."""
         self._count_unless_recent(*REUSE_FOR_METRICS)
 
     def is_root(self, caller: Caller) -> bool:
