@@ -1,4 +1,4 @@
-"""Metrics under etcd's names, so that dashboards and alert rules for etcd keep working. Some have no other name.
+"""Metrics under etcd's names, so that dashboards and alert rules for etcd keep working. Some have no raftkv_ name.
 
 Names, types and labels are those of etcd 3.5. docs/reference/etcd-compat.md lists the metrics that raftkv cannot
 provide, and their replacements; a test compares the list with a real etcd.
@@ -101,7 +101,7 @@ def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, cal
 def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
     """The counters that are formatted without Prometheus's library.
 
-    The library would add _total to the two health counters, and is too slow for those of gRPC.
+    The library would add _total to the two health counters, and is too slow for the many gRPC counters.
     """
     checks = view.health_checks
     text = _family("etcd_server_health_success", "Healthy answers of /health", {"": checks.healthy})

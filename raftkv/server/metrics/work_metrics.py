@@ -1,4 +1,4 @@
-"""The gauges of job queues, Celery's queues and pools. Only the leader has them, so that each appears once.
+"""The gauges of job queues, Celery's queues and pools. Only the leader exports them, to avoid duplicates.
 
 Queues are stored as keys, and a scrape cannot wait for reads. So a scrape shows the figures of the last read and starts
 the next read.
@@ -75,8 +75,8 @@ class _Reading(Generic[T]):
     async def _read(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            # These imports take too long for the event loop. Two threads that import the same packages can deadlock,
-            # so they take turns.
+            # These imports take too long for the event loop. Two threads that import the same packages can deadlock, so
+            # `_import` holds a lock.
             code, client = await asyncio.to_thread(_import, self.module, "raftkv.server.member_client")
             kv = client.MemberClient(self._api, MEMBER, reads_here=True)
             began, revision = loop.time(), self._api.view.revision
@@ -108,8 +108,8 @@ class _CeleryReading(_Reading["CeleryQueue"]):
     module = "raftkv.client.recipes.celery_queues"
 
     async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
-        # Known prefixes are kept, so that their queues report 0. An idle prefix may have only bindings left, and the
-        # search does not recognize it by those.
+        # The search can miss an idle prefix, where only the keys of exchange bindings are left. So prefixes found
+        # earlier are kept, and their queues report 0.
         return list({*await code.find_celery_prefixes(kv), *(queue.prefix for queue in self.figures)})
 
     async def _busiest(self, code: Any, kv: Any) -> Sequence["CeleryQueue"]:
