@@ -1,6 +1,7 @@
-"""One request to a JSON route: who asks, what was asked, and how names, keys and pages are written.
+"""One request to a JSON route: its caller and parameters, and the JSON encoding of names, keys and pages.
 
-Names and keys are any bytes. An answer has them twice: as readable text, and as an id, which requests send back.
+Names and keys are arbitrary bytes. An answer has each twice: as readable text, and as a base64 id for use in later
+requests.
 """
 
 import time

@@ -1,8 +1,8 @@
-"""The names of all locks, semaphores, barriers and queues, which the store does not list.
+"""Finds the names of all locks, semaphores, barriers and queues for the console.
 
-The catalog finds them by the shape of their keys. It searches the keys of leases, which are in memory, for locks, and
-all keys for queues. Then it watches all changes for new names. It runs only while the console is in use. A request
-during the search gets the names found so far.
+The store has no list of them, so the catalog recognizes them by the patterns of their keys. To find locks, it scans the
+keys that have a lease, which are in memory. To find queues, it scans all keys. Then it watches all changes for new
+names. The catalog runs only while the console is in use. A request during the search gets the names found so far.
 """
 
 import asyncio
@@ -31,20 +31,23 @@ IDLE_S: Final = 120.0  # The names are kept for this long after the last request
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
-# This many keys of a lease are read first. They show whether the lease holds a large table of kept jobs.
+# The scan of a lease starts with only this many keys. That is enough to see whether they belong to a queue's finished
+# jobs, which can be numerous and are skipped.
 FIRST_KEYS: Final = 8
 NAMES_TRIED_MAX: Final = 32
-"""The most prefixes of a key that are tried as a queue name. Each is a copy, and a key can have thousands."""
+"""At most this many prefixes of a key are tried as a queue name, because a key can have thousands of slashes."""
 
-# The last part of the key of a holder or a waiter: its lease, a random number, and a mark
-# (client/recipes/base/key_queue.py). In a double barrier the number of participants follows instead.
+# This matches the last path segment of a lock holder's or waiter's key: the lease id, a random number, and a suffix
+# such as -r for a reader (client/recipes/base/key_queue.py). In a double barrier, the suffix is the number of
+# participants.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 # This matches the prefix of a queue worker's keys, which otherwise look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-# Each queue has two keys with these suffixes. The first one distinguishes the keys of its workers from locks.
+# Each queue has the keys NAME/bell (which wakes its workers) and NAME/n. If NAME/bell exists, the worker keys below
+# NAME are not taken for locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-# The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
+# This matches the key prefixes ("tables") under which a queue can have one key per job or item (client/recipes/queue.py
 # and jobs/storage/keys.py).
 _LARGE_TABLE: Final = re.compile(
     rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.|/raftkv\.(?:awaited|failed)/"
@@ -76,7 +79,8 @@ class Catalog:
         self._api = api
         self._owners: dict[bytes, Name] = {}  # The name that each key belongs to.
         self._counts: dict[Name, int] = {}
-        # The queues whose key /bell was seen. That key comes before the keys of the queue's workers.
+        # The queues whose wake-up key NAME/bell was seen. That key is always seen before the keys of the queue's
+        # workers.
         self._bells: set[bytes] = set()
         self._locks: list[Name] = []
         self._queues: list[Name] = []
@@ -89,7 +93,7 @@ class Catalog:
         self._listeners: dict[str, set[Listener]] = {}  # by subject
 
     async def open(self, what: str) -> bool:
-        """Keep the names up to date from now on. Returns whether all of LOCKS or JOBS were found."""
+        """Keep the names up to date from now on. Returns whether the search for `what` (LOCKS or JOBS) is done."""
         self._start()
         with suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S):
@@ -123,11 +127,11 @@ class Catalog:
         return _behind(self._queues, after)
 
     def queues_of_machines(self) -> list[Name]:
-        """All queues, and those that have a worker or a drained machine, but have had no job yet."""
+        """All queues, including those that have had no job yet but have a worker or a drained machine."""
         return sorted({*self._queues, *self._machine_keys.values()})
 
     def count(self, what: str) -> int:
-        """How many names LOCKS or JOBS have."""
+        """The number of known locks if `what` is LOCKS, and otherwise the number of known queues."""
         return len(self._locks if what == LOCKS else self._queues)
 
     @property
@@ -141,7 +145,8 @@ class Catalog:
             while self._is_used:
                 try:
                     if self._search is None:
-                        # The search may miss concurrent changes, so `_follow` starts at the revision before it.
+                        # The search may miss concurrent changes, so the watch in `_follow` starts at the revision at
+                        # which the search began.
                         self._revision = self._api.view.revision
                         self._search = asyncio.get_running_loop().create_task(self._find_all())
                     await self._follow()
@@ -211,7 +216,7 @@ class Catalog:
         yield found
 
     async def _find_queues(self) -> None:
-        """Add the names of queues, which may have no worker, and so no lease."""
+        """Scan all keys for queues. The scan of leases is not enough, because a queue without workers has no lease."""
         start: bytes | None = b"\0"
         tables: set[bytes] = set()
         while start is not None:
@@ -225,8 +230,9 @@ class Catalog:
     async def _behind_large_table(self, start: bytes, following: bytes, tables: set[bytes]) -> bytes:
         """The key at which the search continues after a page.
 
-        If one table of a queue has filled the page, the rest of that table is skipped, so that the search does not slow
-        down with the number of jobs. Otherwise it continues at `following`. `tables` has the tables found so far.
+        A table is a key prefix under which a queue has one key per job. If one table has filled the page, its remaining
+        keys are skipped, so that the search does not slow down with the number of jobs. Otherwise the search continues
+        at `following`. `tables` has the tables found so far.
         """
         for found in islice(_LARGE_TABLE.finditer(following), NAMES_TRIED_MAX):
             queue, table = following[: found.start()], following[: found.end()]

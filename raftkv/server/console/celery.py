@@ -1,4 +1,4 @@
-"""The queues of Celery: their lengths, their oldest messages, and who holds what since when."""
+"""The queues of Celery: their lengths, their oldest messages, and which worker has held which message since when."""
 
 import time
 

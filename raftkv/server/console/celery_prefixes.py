@@ -1,4 +1,4 @@
-"""The prefixes that Celery uses. One search serves all users, and runs only while somebody looks at them."""
+"""Finds the key prefixes that Celery uses. All users share one search, which runs only on request."""
 
 import asyncio
 import logging
@@ -17,7 +17,7 @@ REUSE_DURATIONS: Final = 50  # A result is reused for this many times the durati
 
 
 class CeleryPrefixes:
-    """The result of the last search."""
+    """Caches the result of the last search for Celery's key prefixes."""
 
     def __init__(self, api: LocalApi) -> None:
         self._api = api

@@ -13,13 +13,14 @@ from raftkv.server.console.call import Json, RouteCall, readable
 from raftkv.server.member.recent import STEP_S, STEPS_KEPT
 from raftkv.wire.protocol import MEMBERS, STATUS
 
-# This extracts the first command from the text of a remedy. A command after an "if" is conditional and does not match.
+# This extracts the first `command` in backticks from the advice of `raftkv doctor`. A command after an "if" is
+# conditional and does not match.
 _COMMAND: Final = re.compile(r"(?:(?!\b[Ii]f\b)[^`])*`([^`]+)`")
 SERIES: Final = ("writes", "reads", "write_ms", "fsync_ms")
 _SECONDS_MAX: Final = STEP_S * STEPS_KEPT
 _VERB: Final = re.compile(r"(?:does|has|is|uses|was) ")
 _CURRENT_S: Final = 60
-DELAY_S: Final = 1  # All members have sampled a step this long after its end.
+DELAY_S: Final = 1  # Charts end this long ago, so that every member has recorded its last sample.
 
 
 async def show(call: RouteCall) -> Json:

@@ -1,6 +1,7 @@
 """Sends changes as server-sent events. A stream is written at most twice a second, however many keys change.
 
-`change`: something has changed. `lost`: changes may have been missed, or were too many, so the page loads again.
+The event `change` says that something has changed. The event `lost` says that changes were missed or too many to list,
+and makes the browser reload its data.
 """
 
 import asyncio
@@ -25,12 +26,13 @@ from raftkv.wire.identity import Caller
 INTERVAL_S: Final = 0.5
 # After this many intervals without a message, a comment line is sent, so that the server notices a broken connection.
 SILENT_INTERVALS_MAX: Final = 30
-KEYS_MAX: Final = 200  # if more keys change within an interval, the message is `lost`
+KEYS_MAX: Final = 200  # If more keys change within an interval, the event `lost` is sent instead of the changes.
 OPENING_TIMEOUT_MS: Final = 5_000
 WRITE_TIMEOUT_S: Final = 30.0  # A browser that reads nothing for this long is disconnected.
 STREAMS_MAX: Final = 500
 STREAMS_PER_USER_MAX: Final = 100
-# At most this many readable ranges of a prefix are watched. Changes in further ones are not reported.
+# A user's permissions can split a prefix into many ranges. At most this many are watched; changes in the others are not
+# reported.
 RANGES_MAX: Final = 100
 
 _CHANGE: Final = b"event: change\ndata: {}\n\n"
@@ -107,7 +109,7 @@ async def _send(console: ConsoleState, request: web.BaseRequest, source: _Source
 
 
 class _SubjectChanges:
-    """Whether something about one subject has changed that the user may read."""
+    """Reports that a key of one subject (locks, jobs, pools or training) has changed, if the user may read it."""
 
     def __init__(self, console: ConsoleState, caller: Caller, subject: str) -> None:
         if subject not in (LOCKS, JOBS, POOLS, TRAINING):
@@ -146,9 +148,9 @@ class _SubjectChanges:
 
 
 class _PrefixChanges:
-    """The keys below a prefix that have changed, of those that the user may read.
+    """Collects the changed keys below a prefix that the user may read.
 
-    It is the sink of watches (replica/watch_service.py): one for each part of the prefix that is readable.
+    It opens one watch (replica/watch_service.py) for each readable range of the prefix, and receives their events.
     """
 
     takes_events = True
@@ -202,7 +204,7 @@ class _PrefixChanges:
             if watcher is not None:
                 self._api.service.watch_service.close(watcher)
 
-    # Sink of the watches.
+    # Callbacks of the watches.
 
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         if self._is_closed:
@@ -223,7 +225,7 @@ class _PrefixChanges:
         """Do nothing, because progress is never requested."""
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
-        """This member has no leader, or the permission was revoked."""
+        """Handle a watch that has ended, because this member has no leader or the permission was revoked."""
         self._watchers.pop(tag, None)
         self._is_lost = True
         self.has_ended |= isinstance(error, PermissionDenied | AuthOldRevision | UserEmpty)

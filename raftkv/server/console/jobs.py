@@ -54,7 +54,8 @@ DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
 BY_ORDER: Final = b"order "  # A cursor with this prefix holds the order number of a job instead of a revision.
 PAYLOAD_LISTED: Final = 120
-# One answer has at most this much new output of a log. The page polls every two seconds.
+# While the browser follows a job's log, one answer has at most this much new output. The browser polls every two
+# seconds.
 FOLLOWED_BYTES: Final = 64 * 1024
 ACTIONS: Final = ("cancel", "retry", "release")
 RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # This explains the page's button.
@@ -72,7 +73,7 @@ async def list_queues(call: RouteCall) -> Json:
 
 
 async def _queue(call: RouteCall, name: bytes) -> Json | None:
-    """The row of a queue; None if the name's key only looks like that of a queue."""
+    """The row of a queue in the list; None if `name` turns out not to be a queue."""
     prefix = name + b"/"
     reads = [
         Range(prefix=prefix + table, limit=1, keys_only=True, counted=False) for table in (DOCUMENT_TABLE, b"i/", b"x/")
@@ -100,14 +101,15 @@ async def _count_jobs(call: RouteCall, prefix: bytes) -> dict[str, int]:
 async def _count_other_states(call: RouteCall, prefix: bytes) -> dict[str, int]:
     listing, snapshot = await _snapshot(call, prefix)
     counts: dict[str, int] = {state: await listing.count(snapshot, state) for state in INDEXED_STATES}
-    # Only the jobs that have succeeded have no index.
+    # Succeeded jobs have no index, so their number is what remains after subtracting the other states.
     return counts | {SUCCEEDED: max(0, (await _count_jobs(call, prefix))["other"] - sum(counts.values()))}
 
 
 async def _snapshot(call: RouteCall, prefix: bytes) -> tuple[Listing, Snapshot]:
     """The queue's listing, and a snapshot of its index by state.
 
-    The snapshot is saved in the background, because that can take long after older clients have changed jobs.
+    Older clients change jobs without updating the index, so the snapshot may include many corrections. Saving those can
+    take long, and runs in the background.
     """
     listing = Listing(JobTable(call.kv, prefix), may_write=call.console.api.view.knows_leader)
     snapshot = await listing.repair.snapshot()
@@ -175,7 +177,8 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
                 following = await _newest_in(call, prefix, found, state)
             else:
                 following = await _newest(call, prefix, found)
-        # The order is not known yet. Running and queued jobs have their own indexes, so they can be listed at once.
+        # The member is still sorting the jobs by creation. Running and queued jobs have their own indexes, so they can
+        # be listed at once.
         except TimeoutError:
             following, is_complete = None, False
             for known in (RUNNING, QUEUED) if state is None else ():
@@ -201,13 +204,13 @@ class _Page:
         return len(self.rows) >= self.limit or time.monotonic() > self._deadline > 0
 
     def add(self, document: KeyValue) -> None:
-        """Add the job of a document if it is wanted."""
+        """Add the job stored in this key-value if it matches the state filter and the search."""
         # This substring test avoids unpacking most documents.
         may_be_wanted = self.state is None or self.state.encode() in document.value
         self.add_job(_unpack(document) if may_be_wanted else None)
 
     def add_job(self, job: Job | None) -> None:
-        """Add the job if it is wanted."""
+        """Add the job if it matches the state filter and the search."""
         self._deadline = self._deadline or time.monotonic() + PAGE_S
         if job is None or (self.state is not None and job.state != self.state):
             return
@@ -244,14 +247,17 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
 
 
 def _cursor(number: bytes) -> int:
-    """The number at which the last page has ended; 0 for the first page. Raises InvalidRequest."""
+    """The revision or order number at which the previous page ended; 0 for the first page. Raises InvalidRequest."""
     if not (number.isdigit() or not number) or len(number) > 18:
         raise InvalidRequest("after must be the next of a page of jobs")
     return int(number or 0)
 
 
 async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
-    """Like `_newest`, but read from the index by state. Raises TimeoutError."""
+    """Add the jobs in `state`, newest first, from the index by state.
+
+    Returns the cursor of the next page. Raises TimeoutError.
+    """
     before = _cursor(call.after.removeprefix(BY_ORDER))
     index = await call.console.within(
         ORDER_TIMEOUT_S, ("states", call.caller, prefix), partial(_snapshot, call, prefix)
@@ -273,14 +279,14 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
 async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     """Add jobs, the most recently submitted first. Returns the cursor of the next page.
 
-    Raises TimeoutError while their order is not known yet.
+    Raises TimeoutError while the member is still sorting the jobs by creation.
     """
     revision, _, order = call.after.partition(b" ")
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # This read is not a transaction. A transaction would sort all jobs if the store changes while the member builds
-        # their order.
+        # This is deliberately a plain read. Inside a transaction, the read would have to sort all jobs at once if the
+        # store changed while the member was still building its sorted index.
         return range_result(await call.kv._read(wanted, False, None))
 
     async def read_newest(limit: int, before: int) -> RangeResult:
@@ -299,7 +305,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
         documents = await read_newest(limit, before)
         if documents.more and not _complete_revisions(documents):
             documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        # The fallback is for another program that has created more keys in one revision than a batch can have.
+        # No revision is complete only if another program has created more keys in one revision than a batch of jobs can
+        # have. The keys that were read are then used as they are.
         complete = _complete_revisions(documents) or documents.kvs
         places = {(each.create_revision, order_of(each)): each for each in complete}
         for place in sorted(places, reverse=True):
@@ -389,7 +396,7 @@ async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
 
 
 async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
-    """The end of one of a job's `logs`, from its worker. This is a POST, because the request for it is a write."""
+    """Fetch the end of a job's log from its worker. This is a POST, because asking the worker writes a key."""
     prefix = _queue_of(queue_id)[1] + b"/"
     table = JobTable(call.kv, prefix)
     job, offset = await table.get(from_id(job_id).decode(errors="replace")), call.body.get("offset", 0)
@@ -403,7 +410,7 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
         piece = await fetch_piece(call.kv, prefix, log, wanted)
     except LogUnavailable as error:
         return {"text": "", "next": offset, "skipped_bytes": 0, "is_growing": is_growing, "problem": str(error)}
-    # A character that is cut at the end is left for the next piece.
+    # A character that is cut at the end is left for the next request.
     decoder = getincrementaldecoder("utf-8")("backslashreplace")
     text = decoder.decode(piece.data, final=not is_growing)
     end = piece.end - len(decoder.getstate()[0])

@@ -17,7 +17,8 @@ PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
 # A page ends early once its values add up to this size. The values are read only to show their sizes.
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-# Only this many keys are read after a folder, because the first one is probably in the next folder.
+# After skipping a folder, only this many keys are read. The next key probably starts another folder, which makes the
+# rest of the read useless.
 FOLDER_KEYS: Final = 4
 
 

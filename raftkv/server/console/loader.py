@@ -1,4 +1,4 @@
-"""Loads the console at its first request. Most members are never asked for it, and it imports client and recipes."""
+"""Imports the console at its first request. The import is slow, and most members never need it."""
 
 import asyncio
 from importlib import import_module

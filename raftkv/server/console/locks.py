@@ -1,8 +1,8 @@
 """Locks, semaphores and double barriers: who holds them, since when, and who waits.
 
 An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version
-0.1 do not mark its keys, so their elections are shown as locks until a leader proclaims something else. A gate barrier
-is a single key, which nothing distinguishes from others.
+0.1 do not give election keys a suffix of their own, so their elections are shown as locks until a leader proclaims a
+new value. A gate barrier is not listed, because it is a single key that looks like any other.
 """
 
 import asyncio
@@ -43,12 +43,12 @@ async def list_(call: RouteCall) -> Json:
     names, last = await find_names(call, catalog.locks(_name_of(call.after) if call.after else None))
     items = [item for item in await asyncio.gather(*(_summary(call, name) for name in names)) if item is not None]
     await _add_leases(call, items)
-    items.sort(key=lambda item: not item["waiting"])  # in each page, those that somebody waits for come first
+    items.sort(key=lambda item: not item["waiting"])  # Within a page, locks with waiters come first.
     return page(items, last and _key_of(last), count_names(call, LOCKS)) | {"complete": is_complete}
 
 
 def count_names(call: RouteCall, what: str) -> int | None:
-    """The number of names in LOCKS or JOBS; None for a search, and for a user who may not read all keys."""
+    """The number of locks (LOCKS) or queues (JOBS); None for a search, or if the user may not read all keys."""
     is_open = may_read(call.console.api.service, call.caller, *ALL_KEYS)
     return call.console.catalog.count(what) if is_open and not call.query.get("search") else None
 
@@ -125,7 +125,7 @@ async def _add_leases(call: RouteCall, items: Sequence[Json]) -> None:
         holder["lease"] = lease_name(holder["lease"])
 
 
-# Holders, the first waiters in order, the number of waiters, further fields.
+# The `_read_*` functions return the holders, the first waiters in order, the number of waiters, and extra JSON fields.
 _Parts = tuple[list[Json], list[Json], int, Json]
 
 
@@ -149,8 +149,8 @@ async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     held = [row for row, entry in zip(rows, order, strict=True) if entry.holds]
     waiting = [_waiter(row) for row, entry in zip(rows, order, strict=True) if not entry.holds]
     others = len(found.kvs) - len(entries)
-    # Older clients do not mark the keys of an election. A version above 1 reveals one, because only a leader rewrites
-    # its key.
+    # Older clients give election keys no suffix of their own. A key version above 1 still shows an election, because a
+    # leader rewrites its key and a lock holder never does.
     is_election = any(kv.version > 1 or mark_of(kv.key) == CANDIDATE for kv in entries)
     kind = {"kind": ELECTION} if is_election else {}
     return held, waiting, max(0, found.count - others - len(held)), kind

@@ -45,7 +45,7 @@ async def show(call: RouteCall, pool_id: str) -> Json:
     machines = pool_machines(found, requests)
     waiting = [request for request in requests if not request.token]
     await _add_explanations(AsyncPool(call.kv, name), waiting)
-    # A user with the rights of one pool may read these keys only one by one.
+    # The keys are read one by one, because a user with permission for only one pool may not read them as a range.
     keys = await asyncio.gather(*(call.kv.get_kv(request_key(request.id)) for request in waiting))
     rows = [
         _row(request, name, None if kv is None else call.time_of(kv.create_revision))
@@ -61,9 +61,9 @@ async def show(call: RouteCall, pool_id: str) -> Json:
 
 
 async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
-    """Add the shares and latest start times, which a listing lacks, to at most EXPLAINED_MAX requests.
+    """Add the tenant's fair-share figures and the latest start time to at most EXPLAINED_MAX waiting requests.
 
-    The first request of each tenant is explained before the others.
+    The listing of a queue does not include them. The first request of each tenant is explained before the others.
     """
     firsts: dict[str, PoolRequest] = {}
     for request in waiting:

@@ -1,4 +1,4 @@
-"""The items of a queue of `kv.queue`, as the console shows jobs."""
+"""Shows the items of a plain queue (`kv.queue`) in the same JSON format as jobs."""
 
 import time
 from typing import Final

@@ -36,7 +36,7 @@ _BY_GRPC_STATUS: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 409, 11: 400, 14: 5
 
 def json_response(content: Any, status_code: int = 200) -> web.Response:
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
-    # A lone surrogate, as in a job that holds other bytes than text, becomes its escape.
+    # A job with non-UTF-8 bytes can contain lone surrogates. UTF-8 cannot encode those, so they are escaped.
     body = text.encode("utf-8", "backslashreplace") + b"\n"
     headers = {"Content-Type": "application/json; charset=utf-8", **NOT_STORED}
     return web.Response(body=body, status=status_code, headers=headers)

@@ -37,7 +37,7 @@ async def show(call: RouteCall, run_id: str) -> Json:
 
 
 async def _since(call: RouteCall, run: RendezvousRun) -> float | None:
-    """The Unix time at which the job began for torchrun and torchft, or the round for other runs."""
+    """The start as a Unix time: of the whole job for torchrun and torchft, and of the round for other runs."""
     if run.kind == TORCHRUN:
         key = STATE_PREFIX + run.run.encode()
     else:

@@ -101,7 +101,7 @@ class Console:
         return json_response(await route(call, *parts) | {"stale": call.is_stale})
 
     async def _begin(self, request: web.BaseRequest, caller: Caller, body: Json) -> RouteCall:
-        """Catch up with the leader and make the RouteCall. Raises NoQuorum for a change if catching up fails."""
+        """Catch up with the leader and make the RouteCall. Raises NoQuorum for a POST if catching up fails."""
         is_change, is_stale = request.method == "POST", not await self._catch_up()
         if is_change and is_stale:
             raise NoQuorum("this member cannot reach a majority of the cluster, so nothing can be changed here")
@@ -121,7 +121,7 @@ class Console:
 
 
 def find_route(path: str) -> tuple[Mapping[str, Route], list[str]]:
-    """The routes of a path by method, and the parts that stand for stars."""
+    """The routes of a path by method, and the path segments that matched a `*`."""
     parts = path.split("/")
     for template, methods in (SESSION_ROUTES | ROUTES).items():
         names = template.split("/")

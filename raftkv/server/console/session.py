@@ -2,9 +2,9 @@
 
 A browser that is logged in has a token of the etcd API as its cookie, so that the login holds on every member. Every
 other browser has a random cookie. A change must carry the change token, which is derived from the cookie: pages of
-other origins can neither read the cookie nor the token. Scripts that send an Authorization header need none. A browser
-adds that header by itself once somebody has logged in at /status, so a request that says it is from another site is
-refused in any case.
+other origins can neither read the cookie nor the token. Scripts that send an Authorization header need no change token.
+But a browser also adds that header once somebody has logged in at /status. So a change is always refused if
+Sec-Fetch-Site says that it comes from another site.
 """
 
 import secrets
@@ -31,7 +31,8 @@ class BrowserSession:
     def __init__(self, api: LocalApi, request: web.BaseRequest) -> None:
         self._api = api
         self._request = request
-        self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"  # cookies are shared by the ports of a host
+        # The name includes the cluster id, because browsers share cookies among all ports of a host.
+        self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"
         self._cookie = request.cookies.get(self._cookie_name, "")
         self._is_new = False
         self._address = remote_address(request.transport)
@@ -61,7 +62,7 @@ class BrowserSession:
 
     @property
     def _has_login(self) -> bool:
-        return "." in self._cookie  # only a token has a dot
+        return "." in self._cookie  # A login token contains a dot, and a random cookie never does.
 
     def check_change(self) -> None:
         """Raises PermissionDenied if a page of another origin may have sent the request."""
@@ -86,7 +87,8 @@ class BrowserSession:
         view, access = self._api.view, self._api.service.access
         user = await self._user()
         if user is None and self._has_login and common_name_of(self._request.transport):
-            # That login has ended. The cookie is replaced, so that the client certificate identifies the user again.
+            # The login in the cookie is no longer valid. The cookie is replaced, so that the client certificate
+            # identifies the user again.
             self._set_cookie(secrets.token_urlsafe(24))
             user = await self._user()
         status = view.status()

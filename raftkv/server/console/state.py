@@ -18,7 +18,7 @@ class PageWatches(Protocol):
     """The watches of one open page that shows keys (events.py)."""
 
     def includes(self, key: bytes) -> int:
-        """How many of them include the key."""
+        """How many of the page's watches include the key."""
         ...
 
 

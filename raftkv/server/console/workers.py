@@ -1,7 +1,7 @@
 """The machines that work on job queues: what they have, what they do, and whether they are drained or set aside.
 
-Each queue knows only its own workers. A machine's row combines the queues that the user may read. Its state also
-covers the other queues that the record of `job work` names.
+Each queue knows only its own workers. A machine's row combines the queues that the user may read. The machine's state
+also covers its other queues, which `raftkv job work` lists in the machine's resource record.
 """
 
 import asyncio
@@ -109,7 +109,7 @@ def _text_of(machine: _Machine) -> str:
 
 
 def _row(machine: _Machine) -> Json:
-    # Several processes of `job work` on one machine have each their own share of it.
+    # Each `job work` process on a machine has its own part of the resources, so the parts are summed.
     records = machine.records.values()
     capacity, free = _sum(numbers_of(one.resources) for one in records), _sum(one.free for one in records)
     return {
