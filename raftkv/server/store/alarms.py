@@ -6,8 +6,8 @@ leader rejects or clears that alarm while a majority has free space (replica/spa
 kinds. Deletes and compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as
 in etcd: a put needs space even if its value is smaller than the old one.
 
-RESERVED is allowed during NOSPACE, too, so that running work can finish. Sizes are not replicated, so the leader limits
-these commands before they reach the log (replica/admission.py).
+A write wrapped in RESERVED is allowed during NOSPACE, too, so that running work can finish. Sizes are not replicated,
+so the leader limits these commands before they reach the log (replica/admission.py).
 """
 
 from typing import Final

@@ -79,7 +79,10 @@ _SESSION_EFFECT: Final = struct.Struct(">16sQQI")
 
 
 def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps[list[list[Answer]]]:
-    """Apply the groups of one log entry. Returns one list of answers per group."""
+    """Apply the write groups of one log entry, and return one list of answers per group.
+
+    A write group is a list of commands with their session and user.
+    """
     state.clock_ms = max(state.clock_ms, time_ms)
     pools = state.pools
     pools.seen = 0
@@ -217,7 +220,7 @@ def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Step
 def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Command]:
     """The consecutive commands from `start` on that `_put_all` can apply: permitted puts without lease and flags.
 
-    The list is empty if only one command is left, because the check would cost more than it saves.
+    The list is empty if only one command is left, because this fast path does not pay off for a single command.
     """
     cluster = state.cluster
     if len(commands) - start < 2 or cluster.alarms:
@@ -250,7 +253,7 @@ def _sequence_of(command: Any) -> int:
 
 
 def _run_steps(state: State, steps: Any) -> Steps[Answer]:
-    """Run the steps that a handler has returned."""
+    """Run the generator that the handler of a large command has returned. A refusal becomes a failure answer."""
     try:
         answer: Answer = yield from steps
         return answer
@@ -378,7 +381,10 @@ def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
 
 
 def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
-    """RESERVED: run the inner write even during a NOSPACE alarm. The leader has checked the reserved space."""
+    """RESERVED: run the inner write even during a NOSPACE alarm.
+
+    The leader has checked that it fits into the space set aside for such writes.
+    """
     validate(command, state.cluster.settings)
     return _HANDLERS[command[2][0]](state, command[2])
 

@@ -178,7 +178,10 @@ def _packer_of(file: BinaryIO) -> str:
 
 
 def _is_store_file(file: BinaryIO, total_bytes: int) -> bool:
-    """Whether the file is a complete, compacted copy of a store. The second meta page of such a copy is current."""
+    """Whether the file is a complete, compacted copy of a store.
+
+    In such a copy, the second of LMDB's two meta pages gives the number of pages.
+    """
     first = read_meta(os.pread(file.fileno(), META_BYTES, 0))
     second = first and read_meta(os.pread(file.fileno(), META_BYTES, first.page_bytes))
     return second is not None and total_bytes == (second.last_page + 1) * second.page_bytes

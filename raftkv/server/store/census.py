@@ -15,8 +15,11 @@ from raftkv.server.store.store import Store
 ITEMS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 1024 * 1024
 PREFIX_BYTES_MAX: Final = 64
-ROOTS_MAX: Final = 1_024  # At this many one-part prefixes (roots), the smaller half is merged into `rest`.
-BRANCHES_MAX: Final = 16  # A root with more two-part prefixes (branches) than this is counted as a single prefix.
+# A root is a prefix of one path segment, such as `jobs/`. At this many roots, the smaller half of them is merged into
+# one total, `_rest`.
+ROOTS_MAX: Final = 1_024
+# A branch is a prefix of two segments. A root with more branches than this is counted as a single prefix.
+BRANCHES_MAX: Final = 16
 
 # Matches the first part of a key, and also the second part if a third follows. A key without a separator is its own
 # prefix.
@@ -63,7 +66,8 @@ class Census:
                 counts[0] += 1
                 counts[1] += len(record)
                 if revision_of(record) > self._revision:
-                    # The pass over the events stops before this record, so it is counted here.
+                    # This record was written after the census began. The pass over the events will not reach it, so its
+                    # event is counted here.
                     counts[2] += len(record)
         elif self._next_position is not None:
             events, self._next_position = store.list_events(self._next_position, ITEMS_PER_STEP, BYTES_PER_STEP)

@@ -1,4 +1,4 @@
-"""The commit of one frozen overlay: everything up to one applied index, in one transaction of the keyspace.
+"""Writes a frozen overlay (the applied changes held in memory) to the keyspace, in one transaction.
 
 `run` belongs to the commit thread. It reads the frozen overlay, which no longer changes. The keyspace receives the
 changes in pieces of a few thousand items, so that no single call holds the interpreter lock for long while the event

@@ -1,8 +1,8 @@
 """Fills an empty keyspace with the state of another store, whose events keep their revisions and versions.
 
-Apply cannot do this, because it numbers the events itself, and a compacted history has gaps. So the events go into an
-overlay as apply would put them there, and the usual commit writes it. new_cluster.py then turns the state into a new
-cluster.
+Apply cannot do this, because it numbers the events itself, and a compacted history has gaps. So the events are added
+directly to an overlay (the in-memory layer of changes), and a normal commit writes it. new_cluster.py then turns the
+state into a new cluster.
 """
 
 from typing import Final, Iterable
@@ -61,7 +61,8 @@ def _add_event(keyspace: Keyspace, overlay: Overlay, record: bytes) -> None:
     if old is not None:
         overlay.supersede(key, old[:POINTER_BYTES])
     if record[POSITION_BYTES] == DELETE_EVENT:
-        # There is no `old` if a compaction has removed it. A watch from the compacted revision still gets the deletion.
+        # `old` is None if the deleted version was compacted away. The tombstone is stored anyway, because a watch from
+        # the compacted revision must receive it.
         overlay.supersede(key, record[:POINTER_BYTES])
         overlay.deleted_revision = revision_of(record)
         overlay.add(key, record, None)

@@ -145,7 +145,7 @@ class Cluster:
         """A valid ALARM command: raise or clear an alarm. Returns False if there was nothing to clear.
 
         Clearing also removes the alarm that a member has raised because of its quota. The member raises it again if it
-        is still over.
+        is still over the quota.
         """
         alarm = (member, kind)
         if on:

@@ -30,7 +30,7 @@ class QuotaUse:
         self.update()
 
     def update(self) -> None:
-        """Follow the current users, roles and quotas. A role is counted again only if its ranges have changed."""
+        """Adopt the current users, roles and quotas. A role's bytes are recounted only if its ranges have changed."""
         auth = self._auth
         if not (auth.quotas or self._roles_of or self._sizes):
             return

@@ -45,7 +45,7 @@ class StoredSession:
         self.deadline_ms: Milliseconds = 0
         self.answers: dict[int, Answer | None] = {}
         self.large: dict[int, int] = {}  # size of each answer that may be dropped, oldest first
-        self.answer_bytes = 0  # sum of `large`
+        self.answer_bytes = 0  # The sum of the sizes in `large`.
 
     def acknowledge(self, ack_below: int) -> None:
         """Forget the answers that the client has received."""

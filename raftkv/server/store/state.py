@@ -77,7 +77,7 @@ class State:
         self._adopt_settings()
 
     def upgrade_format(self, store_format: int) -> None:
-        """Give the store at least this format (wire/versions.py).
+        """Raise the store's format version to at least `store_format` (wire/versions.py).
 
         A command that needs the format calls this once all its checks have passed.
         """

@@ -55,8 +55,8 @@ Cursor: TypeAlias = RangeCursor | CreationCursor | TxnCursor
 _SUMMARY: Final = struct.Struct(">QQQQ")
 _RELEASED_PER_ENTRY: Final = 1024
 _UNSORTED_MAX = 4096  # The overlay's new keys are sorted when there are this many. That takes about a millisecond.
-# The last step of an entry may report this many times `keys_per_step` events. Reporting an event is faster than
-# applying it, so most entries need no second step.
+# After an entry is applied, up to this many times `keys_per_step` events go to the watches without a yield. The factor
+# is safe because reporting an event is faster than applying it. So most entries never yield.
 _STEPS_AT_END: Final = 4
 _SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
 
@@ -77,7 +77,8 @@ class Store:
         self.access: Final = self._state.access  # checks permissions against the applied state
         self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
         self.history: Final = HistorySizes(mvcc)
-        # The leader reads these three to enforce shares and quotas (replica/shares.py). Callers must not change them.
+        # The leader reads these three to enforce per-user limits and quotas (replica/shares.py). Callers must not
+        # change them.
         self.sessions: Final = self._state.sessions
         self.pools: Final = pools
         self.quota_use: Final = self._state.quota_use
@@ -95,7 +96,7 @@ class Store:
         """
         self._job: CommitJob | None = None  # The job that start_commit has returned, until it is finished.
         self._retired: deque[Overlay] = deque()  # Committed overlays whose memory is being released in steps.
-        self._steps: Steps[list[list[Answer]]] | None = None  # The remaining steps of a partly applied entry.
+        self._steps: Steps[list[list[Answer]]] | None = None  # The generator that continues a partly applied entry.
         # True while an entry is partly applied. The store must not be read then, because commands are atomic.
         self.is_applying = False
         # Called after each step of apply, with the entry and the step's duration in seconds.
@@ -492,7 +493,7 @@ class Store:
         return ContentHash(self._mvcc, revision)
 
     def hash_piece(self, revision: Revision, place: bytes) -> tuple[int, bytes]:
-        """The checksum of a small piece: see mvcc/hashing.py. Raises FutureRevision, Compacted, Overloaded."""
+        """Hash a small part of the store: see mvcc/hashing.py. Raises FutureRevision, Compacted, Overloaded."""
         return hash_piece(self._mvcc, revision, place)
 
     def behind_new_keys(self, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:

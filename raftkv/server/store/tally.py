@@ -1,4 +1,4 @@
-"""Counts how much of a limited resource each holder has, and decides whether a holder has used up its share.
+"""Counts how much of a limited resource each holder (such as a user) has, and whether it has used up its share.
 
 A holder's share is a percentage of what the other holders do not use. So it needs no configuration, one holder alone
 can use most of a limit, and something is always left for the next one.
@@ -8,12 +8,12 @@ from typing import Final, Hashable, Mapping, Sequence
 
 SHARE_PERCENT: Final = 80
 LAST_PERCENT: Final = 10
-"""This last part of a limit is reserved for holders that use little."""
+"""The last LAST_PERCENT percent of a limit are reserved for holders that use little."""
 LAST_SHARE_PERCENT: Final = 20
 
 
 def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
-    """Whether a holder that uses `own` has reached its share, while `free` is left of the limit.
+    """Whether a holder's usage `own` has reached `percent` of what it could have: `own` plus the unused `free`.
 
     The last free unit is reserved for a holder that uses nothing yet.
     """
@@ -29,7 +29,7 @@ def is_over_last_share(own: int, free: int, limit: int) -> bool:
 
 
 def share_text(holder: str, own: int, what: str, limit_name: str, limit: int) -> str:
-    """The start of the message that refuses a holder."""
+    """The start of the error message for a holder that has reached its share of a limit."""
     return f"{holder} has {own} {what}, which is its share of {limit} ({limit_name})"
 
 

@@ -142,8 +142,8 @@ class Access:
             try:
                 rule(self._leases, grants, command)
             except PermissionDenied:
-                # A user without any pool right is first checked without the pool rules. They are tried only after a
-                # refusal, because they may permit the command or give a better error message.
+                # A user without any right on a pool was checked against key permissions only. The check is now repeated
+                # with the pool rules, which may permit the command or give a better error message.
                 outsider = self._pool_rights.of_outsider(grants) if self._pool_rights and rule in _POOL_RULES else None
                 if outsider is None:
                     raise
@@ -212,7 +212,8 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """All branches are checked, also nested ones, because the chosen branch reveals something about the compares."""
     _, _, compares, success, failure = command
     for compare in compares:
-        # Unlike a range, a comparison reads no history. So a user who sees a pool may compare the key of a grant.
+        # `covers_key` also permits the keys of requests in pools that the user may see. That is safe for a comparison,
+        # which cannot read older revisions.
         _require(grants.read.covers(compare[2], compare[4]) if compare[4] else grants.read.covers_key(compare[2]))
     for branch in (success, failure):
         for operation in branch:
@@ -238,7 +239,10 @@ def _reserved(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Both prefixes need read and write permission: the answer also reveals when a replaced key was created."""
+    """TAKE needs read and write permission on its source prefix and its target prefix.
+
+    The target must be readable, because the answer reveals the create revision of a key that is overwritten there.
+    """
     _, _, guards, prefix, _, new_prefix = command
     _require(grants.read.covers_all(key for key, _ in guards))
     for start in (prefix, new_prefix) if new_prefix else (prefix,):
@@ -288,7 +292,8 @@ def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """Changing a pool needs write permission on its pool key.
 
-    In FIRST_FORMAT the older commands keep their generic error message, because sessions store answers.
+    While the store has FIRST_FORMAT, only POOL_CONFIGURE gets the detailed error message. The older commands keep the
+    generic one, because answers are stored in sessions and must be equal on older members.
     """
     key = pool_key(command[2])
     if not grants.write.covers_key(key):
@@ -299,7 +304,10 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
 
 
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """The lease is checked as for a PUT. So no user can repeat or change another user's request."""
+    """As for a PUT, the user needs write permission on all keys of the lease.
+
+    A pool request's key is attached to its lease, so no user can repeat or change another user's request.
+    """
     if isinstance(grants, PoolGrants):
         grants.check_request(command[2], command[4])
     else:
@@ -414,7 +422,7 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
 
 
 def caller_error(state: "State") -> Answer | None:
-    """The failure for all client commands of the current group if its user is rejected, otherwise None."""
+    """The failure for all client commands of the current write group if its user is rejected, otherwise None."""
     try:
         if not (state.user is None or type(state.user) is str) or type(state.auth_revision) is not int:
             raise InvalidRequest("the user or auth revision of a write group is invalid")
@@ -430,7 +438,7 @@ def is_system_command(command: Any) -> bool:
 
 
 def check_access(state: "State", command: Command) -> None:
-    """Check a command of the current group.
+    """Check the permissions for a command of the write group that is being applied.
 
     It is validated first, because the rules expect valid commands. Raises RaftKVError.
     """

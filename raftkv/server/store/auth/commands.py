@@ -112,7 +112,8 @@ def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> 
     accept it.
     """
     user = auth.users.get(command[2])
-    # Any other caller gets `permission_denied` from apply, and learns nothing about the user.
+    # Only a caller who may change passwords gets this error. Other callers get `permission_denied` from apply, and
+    # learn nothing about the user.
     if user is not None and user.no_password and (not auth.enabled or auth.has_root_role(caller)):
         raise InvalidRequest(
             f"user {command[2]!r} was added with --no-password, and cannot get a password: "
@@ -218,7 +219,7 @@ def _revoke_permission(state: "State", command: Command) -> Answer:
 
 
 def _set_quota(state: "State", command: Command) -> Answer:
-    """A quota may be below the current use. Nothing is deleted then, but nothing can be added."""
+    """A quota may be set below the role's current usage. Nothing is deleted then, but nothing can be added."""
     _, _, role, changes = command
     if role == ROOT:
         raise InvalidAuthManagement("the role root cannot have a quota")

@@ -50,7 +50,7 @@ class Coverage:
         return None if end is None else max(end, key)
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Whether it contains every key of [key, range_end). An empty range_end means the key alone, as in requests."""
+        """Whether every key of [key, range_end) is covered. An empty range_end means the key alone, as in requests."""
         if not range_end:
             return self.covers_key(key)
         position = bisect_right(self._starts, key) - 1
@@ -62,7 +62,7 @@ class Coverage:
         return key < wanted and (end is None or wanted <= end)
 
     def parts(self, key: bytes, range_end: bytes) -> list[tuple[bytes, bytes]]:
-        """The parts of [key, range_end) that it contains, as ranges of requests."""
+        """The parts of [key, range_end) that are covered, each as a (key, range_end) pair."""
         wanted = _end(key, range_end)
         found: list[tuple[bytes, bytes]] = []
         for start, end in zip(self._starts, self._ends, strict=True):
@@ -73,7 +73,7 @@ class Coverage:
         return found
 
     def covers_all(self, keys: Iterable[bytes]) -> bool:
-        """Whether it contains all of these keys."""
+        """Whether all of these keys are covered."""
         if len(self._starts) == 1 and self._ends[0] is None and self._starts[0] <= _OPEN_END:
             return True
         return all(map(self.covers_key, keys))

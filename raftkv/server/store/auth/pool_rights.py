@@ -4,9 +4,9 @@ A right is a permission on a key that is never stored. Write on `pool_key` allow
 allows seeing it. Write on `use_key` allows using it. Write permission for the key of a grant allows using every pool
 with that request id.
 
-A request ends when its key is deleted, so every write that can reach the key has to respect the owner. Therefore the
-owner is part of the user's coverage: the rules of access.py for puts, deletes, transactions and leases need no case for
-pools.
+A request ends when its key is deleted, so every write that can reach the key has to respect the owner. Therefore
+ownership is built into the key ranges that a user may write. So the rules of access.py for puts, deletes, transactions
+and leases need no case for pools.
 """
 
 from typing import Any, Final, Iterable, Sequence
@@ -90,7 +90,8 @@ class PoolGrants(Grants):
     def check_request(self, request_id: str, pools: Iterable[str]) -> None:
         """Raise PermissionDenied unless the user may use all these pools.
 
-        The owner is not checked here. The check of the lease's keys protects another user's request.
+        The owner of an existing request is not checked here. access.py protects another user's request by requiring
+        write permission on all keys of the lease.
         """
         for pool in sorted(pools):
             if not self.may_request(request_id, (pool,)):
@@ -161,7 +162,8 @@ class _Readable(Coverage):
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # Ranges and watches can read history, in which the id may have belonged to a request of another pool.
+        # Pool rights do not extend to ranges and watches, because those can read history. There, the same request id
+        # may have been used in a pool that the user may not see.
         return self._grants.granted.read.covers(key, range_end)
 
 
@@ -181,7 +183,8 @@ class _Writable(Coverage):
         return self._grants.controls(request) and (key == _key_of(request) or Coverage.covers_key(self, key))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # A range can contain requests of any user, and checking each of them would take too long.
+        # Only an administrator of all pools may write a range that overlaps the keys of requests. Checking the owner of
+        # each request in the range would take too long.
         if range_end and not self._grants.administers_all and _REQUEST_KEYS.parts(key, range_end):
             return False
         return Coverage.covers(self, key, range_end)

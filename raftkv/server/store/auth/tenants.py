@@ -98,12 +98,15 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
 
 
 def _takes_free_name(pool: Pool, name: str) -> bool:
-    """Whether the pool has a quota or weight for the name, or gives a new name no quota or share of its own."""
+    """Whether the pool accepts a tenant name that belongs to no user or role.
+
+    It does if it has a quota or weight for that name, or if an invented name would gain no quota or fair share.
+    """
     return name in pool.quotas or name in pool.tenant_weights or not (pool.share or ANY_TENANT in pool.quotas)
 
 
 def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:
-    """The tenants that the user may name. If `wanted` is among them, others may be missing."""
+    """The tenants that the user may name. The search may stop at `wanted`, and then returns only that tenant."""
     own = {grants.user, *grants.roles}
     names = own - {ANY_TENANT}
     listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
@@ -116,7 +119,8 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     in_use: set[str] = set()
     for request in all_pools.requests.values():
         if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
-            # Returning early keeps the outcome independent of the order of requests, which differs between members.
+            # The order of requests differs between members. So only `wanted` is returned, without the tenants found
+            # before it.
             if request.tenant == wanted:
                 return {wanted}
             in_use.add(request.tenant)

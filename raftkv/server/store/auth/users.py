@@ -152,7 +152,7 @@ class Auth:
         return issued
 
     def take_over(self, other: "Auth") -> None:
-        """Take over from the Auth of another store with the same state, including its tokens not yet taken."""
+        """Take over the generation and the unregistered tokens from the Auth of another store with the same state."""
         self.issued = other.issued
         self.generation = other.generation
 

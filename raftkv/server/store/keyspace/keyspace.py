@@ -28,7 +28,7 @@ LEASES: Final = 5
 
 TABLE_NAMES: Final = (b"meta", b"head", b"log", b"past", b"sessions", b"leases")
 
-# Keys of this length or more share a record (long_keys.py), because LMDB accepts at most 511 bytes.
+# LMDB accepts keys of at most 511 bytes. So long keys whose first 480 bytes are equal share one record (long_keys.py).
 SHARED_KEY_BYTES: Final = 480
 
 Item: TypeAlias = tuple[bytes, bytes]

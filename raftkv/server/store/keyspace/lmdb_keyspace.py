@@ -51,7 +51,8 @@ _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as ful
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # Reader slots are used by the event loop, by copies, and by processes that inspect the file.
 _key_of, _value_of = itemgetter(0), itemgetter(1)
-_FROM_MEMORY_SECONDS_MAX = 5e-6  # A slower get may have read from disk. An NVMe disk needs twice this long.
+# A get that takes longer than this may have read from disk. Even a read from an NVMe disk takes twice this long.
+_FROM_MEMORY_SECONDS_MAX = 5e-6
 _FIRST_KEYS = 32  # `keys` reads only this many keys at first, because most ranges are small.
 # LMDB starts writing before the commit once a transaction has changed 131,071 pages. This limit stays below that.
 _UNWRITTEN_PAGES_MAX = 120_000
@@ -104,16 +105,17 @@ class LmdbKeyspace:
         self._closed = False
         self.may_be_changed = False
         self._sums: PageSums | None = None
-        self._trees: Trees = {}  # The trees as the read transaction sees them.
+        self._trees: Trees = {}  # LMDB's B-trees by name, as the read transaction sees them.
         self._disk_reads = 0  # The reading thread's count of major page faults when it last verified checksums.
         self._file = -1  # A descriptor of the store's file, used to read its modification time.
         self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
-        # The number of writes by other programs that were noticed, and how many of them a complete scrub has covered
-        # since. The scrub (`check`) verifies the checksums of all pages.
+        # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` counts those after which
+        # the scrub (`check`) has verified the checksums of all pages.
         self._foreign_writes = self._compared_writes = 0
         self._writes_before_round = 0  # The value of `_foreign_writes` when the current round of the scrub began.
-        self._is_scrubbing = False  # True while the scrub may have read pages into memory that it has not found intact.
-        # A cache: every tick reads this value, and it changes only when the read transaction is renewed.
+        # True while the scrub may have loaded pages into the page cache that it has not verified yet.
+        self._is_scrubbing = False
+        # The cached result of `used_bytes`, which is called on every tick. It is valid until the next `renew`.
         self._used_bytes: int | None = None
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
         existed = os.path.exists(path)
@@ -279,7 +281,8 @@ class LmdbKeyspace:
         cursor = self._cursor(table)
         if not cursor.set_range(start[:SHARED_KEY_BYTES]):
             return found, None
-        # Most keys are short: take them as lists, which is several times faster.
+        # The fast path reads the keys in bulk, which is several times faster. It gives up at the first bucket of long
+        # keys.
         names_left = cursor.iternext(keys=True, values=False)
         piece_max = min(_FIRST_KEYS, items_max + 1)
         while piece := list(islice(names_left, piece_max)):
@@ -384,7 +387,8 @@ class LmdbKeyspace:
                     self._writes_before_round = self._foreign_writes
                     with self._committing:
                         sums.check_metas()
-                # The flag stays set if damage is found, because reads are still answered until the member stops.
+                # The flag makes reads verify their pages. It stays set if damage is found, because reads are still
+                # answered until the member stops.
                 self._is_scrubbing = True
                 if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
                     # A mismatch is not always damage: one commit may have freed the page meanwhile, and the next may
@@ -492,7 +496,8 @@ class LmdbKeyspace:
             # Metrics still read the sizes while another store replaces this one.
             self._last_sizes = (self.allocated_bytes(), self.used_bytes())
             self._closed = True
-            owns_path = _OPEN.get(os.path.abspath(self.path)) is self  # otherwise another keyspace has taken it over
+            # This is False if another store's file was renamed to this path.
+            owns_path = _OPEN.get(os.path.abspath(self.path)) is self
             if owns_path:
                 del _OPEN[os.path.abspath(self.path)]
             self._cursors.clear()
@@ -637,7 +642,7 @@ def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
 
 
 def _changed_pages_max(change: TableChange) -> int:
-    """How many pages of LMDB a change can touch. A large value wastes less than half of its pages."""
+    """The most LMDB pages that a change can touch. A large value takes less than twice its size in pages."""
     value_bytes = sum(map(len, map(_value_of, change.puts)))
     return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // min(PAGE_SIZES)
 
@@ -673,7 +678,8 @@ def check_whole(path: str, map_bytes: int) -> None:
     LMDB can abort the process that reads a damaged page, so a child process reads the file.
     """
     code = f"import sys; from {__name__} import read_whole; read_whole(sys.argv[1], int(sys.argv[2]))"
-    words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]  # -P: nothing from the working directory
+    # With -P, the child imports nothing from the working directory.
+    words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]
     done = subprocess.run(words, capture_output=True, check=False)
     if -done.returncode in _ENDED_BY_DAMAGE or done.returncode == _EXIT_DAMAGED:
         raise damage(path, "not all of its pages can be read")

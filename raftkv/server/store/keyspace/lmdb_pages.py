@@ -19,8 +19,9 @@ MAGIC: Final = 0xBEEFC0DE
 # LMDB uses the page size of the machine on which it creates a file.
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 
-# Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map,
-# two trees, last page, transaction. Tree: padding, flags, depth, branch, leaf and overflow pages, entries, root.
+# A page header has: number, padding, flags, end of the pointers, start of the nodes. A meta page has: magic, version,
+# address, size of the map, two trees, last page, transaction. A tree record has: padding, flags, depth, branch, leaf
+# and overflow pages, entries, root.
 _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
@@ -77,7 +78,7 @@ def read_meta(page: bytes) -> Meta | None:
 
 
 def all_trees(meta: Meta, read: ReadPage) -> Trees:
-    """The trees of a state by name.
+    """The B-trees of one committed state, by table name.
 
     Two trees have no name in the file. Here they are called `free` and `main`, with a leading zero byte.
     """

@@ -12,7 +12,7 @@ import secrets
 from typing import Final
 
 LOCK_SUFFIX: Final = "-lock"  # LMDB names the file after the store's file, with this suffix
-_BYTES: Final = 8192  # 126 readers of 64 bytes
+_BYTES: Final = 8192  # The file has room for 126 reader slots of 64 bytes.
 _MEMORY_DIRECTORY: Final = "/dev/shm"
 
 
@@ -46,7 +46,10 @@ def release_lock_file(store_path: str) -> None:
 
 
 def _rewrites_in_place(directory: str) -> bool:
-    """Whether the file system overwrites blocks in place. The other file systems have major device number 0."""
+    """Whether the file system overwrites blocks in place.
+
+    Those that do not (btrfs, ZFS, tmpfs, overlay) report the major device number 0.
+    """
     return os.major(os.stat(directory).st_dev) != 0
 
 
@@ -75,7 +78,7 @@ def _link_to_memory(path: str) -> bool:
 
 
 def _reserve(file: int) -> None:
-    """Allocate the lock file by writing zeros. Blocks that are only reserved can still need space when written."""
+    """Allocate the lock file by writing zeros. After fallocate alone, the first write can still need space."""
     size_bytes = os.fstat(file).st_size
     try:
         if size_bytes < _BYTES:

@@ -15,7 +15,7 @@ from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket
 
 
 class _Table:
-    """A dict of records and its sorted keys. Records are what LMDB would hold: long keys share one."""
+    """A dict of records and its sorted keys. As in LMDB, long keys with a common prefix share one record."""
 
     __slots__ = ("names", "records")
 

@@ -1,8 +1,8 @@
 """Checksums of all pages of the store's file, because LMDB has none: a damaged page is noticed instead of served.
 
-They are in a file beside the store, `store.lmdb-sums`: a sequence of frames, one per commit, each with the two meta
-pages, the pages that the commit replaced, and the new ones with their checksums. The file is rewritten when it has
-grown large.
+They are in a file beside the store, `store.lmdb-sums`: a sequence of records (frames), one per commit. Each has LMDB's
+two meta pages, the pages that the commit replaced, and the new ones with their checksums. The file is rewritten when it
+has grown large.
 
 When the store is opened, its meta pages say how it relates to the last frame:
 
@@ -55,12 +55,13 @@ PAGES_PER_STEP: Final = 256
 PAGES_PER_PIECE: Final = 64  # Computing this many checksums takes a tenth of a millisecond.
 
 _MAGIC: Final = b"\xf1Sum"
-# Magic, checksum, numbers of replaced and of new pages, both meta pages.
+# The header of a frame (one commit's record in the checksum file): magic, checksum, the counts of replaced and of new
+# pages, and both meta pages.
 _FRAME: Final = struct.Struct(f"<4sIII{META_BYTES}s{META_BYTES}s")
 _CHECKED_FROM: Final = 8  # A frame's checksum covers the bytes from this offset on.
 _TRANSACTION_BYTES: Final = 8  # The transaction number is the last field of a meta page.
 REWRITTEN_FROM_BYTES: Final = 256 * 1024
-_NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
+_NUMBERS: Final = "I"  # Page numbers have 32 bits, which is enough for a file of 16 TiB.
 _PAGES_MAX: Final = 2**32
 _NOT_IN_USE: Final = 0  # A real checksum of 0 is stored as 1, so that 0 can mark unused pages.
 # Parsing a damaged page raises one of these errors.
@@ -70,7 +71,7 @@ _UNCHECKED: Final = (
     "version without checksums has used it. If the disk may have damaged it, too: " + REPLACE_MEMBER
 )
 
-# A function that returns the small value for a table name and a key.
+# A function that looks up a key in a named table. It finds only values that are stored in a leaf page.
 FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]
 # A function that says whether the log can replay a commit, given the states before and after it.
 CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]
@@ -131,13 +132,16 @@ class PageSums:
                     os.replace(old_path, self._saved_path)
 
     def on_commit(self) -> None:
-        """Note what the last commit has written. Raises Corruption if it has copied something from a damaged page."""
+        """Record the checksums of the pages that the last commit wrote.
+
+        Raises Corruption if the commit has copied data from a damaged page.
+        """
         metas = self._read_metas()
         if metas != self._metas:
             self._follow(metas)
 
     def check_metas(self) -> None:
-        """Compare the meta pages with those of the last commit. No other commit is running. Raises Corruption."""
+        """Compare the meta pages with those of the last commit. No commit may be running. Raises Corruption."""
         if self._read_metas() != self._metas:
             raise damage(self._path, "a meta page was changed")
 
@@ -220,9 +224,9 @@ class PageSums:
             return
         repaired = self._repaired_pages()
         self._map_all()
-        # The commit after the last frame may have copied a damaged page's content into new pages, which have no
-        # checksums yet. So that commit is undone; the log still has its entries. It is undone before the repair,
-        # because after the repair nothing shows that a bit had flipped.
+        # If the meta pages differ from the saved ones, the process ended before it saved the last commit's checksums.
+        # That commit may have copied damaged data into its new pages, so it is undone and replayed from the Raft log.
+        # The undo precedes the repair: after a crash between the two, the damage must still be detectable.
         if metas != self._metas and (repaired or self._may_undo(metas, can_redo)):
             log.info("the last commit of %s has no checksums: its entries are applied again", self._path)
             # The lock file still names the undone commit if another program keeps it open.
@@ -238,10 +242,11 @@ class PageSums:
             self._follow(metas)
 
     def _check_next_commit(self, metas: tuple[bytes, bytes]) -> None:
-        """Check that the meta page of the commit after the last frame is plausible. Raises Corruption.
+        """Check that the meta page of a commit without saved checksums is plausible. Raises Corruption.
 
-        The checksum file has no copy of that page. But no commit removes a table, and each commit writes a new root
-        page. The root of an earlier commit is listed as free, and would lead to outdated records.
+        The checksum file has no copy of that page. So its content is checked instead. It must lead to all tables,
+        because no commit removes one. Its root page must not be listed as free, because such a root belongs to an
+        earlier commit.
         """
         old, new = self._newest(self._metas), self._newest(metas)
         if new.flags != old.flags:
@@ -255,8 +260,8 @@ class PageSums:
     def _may_undo(self, metas: tuple[bytes, bytes], can_redo: CanRedo | None) -> bool:
         """Whether the last commit may be undone and replayed from the log.
 
-        It may not if its frame exists but is damaged. That commit was finished, so the log may no longer have its
-        entries.
+        It may not if its record in the checksum file exists but is damaged. That commit was finished, so the log may no
+        longer have its entries.
         """
         if can_redo is None or not self._log_bytes:
             return False
@@ -268,7 +273,7 @@ class PageSums:
         return find_small_value(trees.get(table, Tree()), key, lambda number: self._read(number, 1))
 
     def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
-        """Whether both meta pages differ from those in the last frame. Raises Corruption if one of them is damaged."""
+        """Whether both meta pages differ from their saved copies. Raises Corruption if one of them is damaged."""
         known = [_transaction(meta) for meta in self._metas]
         newest = int(known[1] > known[0])
         older = 1 - newest
@@ -298,7 +303,7 @@ class PageSums:
         return repaired
 
     def _with_bits_flipped_back(self, metas: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
-        """Repair meta pages that differ by one bit from their copies in the last frame. They have no checksums."""
+        """Repair meta pages that differ by one bit from their saved copies. Meta pages have no checksums."""
         for page, (found, known) in enumerate(zip(metas, self._metas, strict=True)):
             if (int.from_bytes(found) ^ int.from_bytes(known)).bit_count() == 1:
                 self._repair(known, page)
@@ -323,7 +328,7 @@ class PageSums:
         self._follow(metas)
 
     def _load(self) -> bool:
-        """Read the checksum file up to the first incomplete or damaged frame. Returns False if no frame is intact."""
+        """Read the checksum file up to the first torn or damaged record. Returns False if no record is intact."""
         try:
             with open(self._path + SUMS_SUFFIX, "rb") as file:
                 data = file.read()
@@ -346,7 +351,7 @@ class PageSums:
     # Following the commits.
 
     def _follow(self, metas: tuple[bytes, bytes]) -> None:
-        """Note the pages that have changed since the last known state, and check those that were replaced."""
+        """Save checksums for the pages written since the last known commit, and verify the pages that they replace."""
         with self._reading_trees():
             self._map_all()
             trees = self._find_trees(metas)
@@ -356,7 +361,8 @@ class PageSums:
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
-            # This must happen before `_apply`: see `check_between`.
+            # `_replaced` is filled before `_apply` clears these checksums, so that a concurrent `check_between` always
+            # finds them.
             self._replaced = dict(zip(replaced, checksums, strict=True))
             sums = self._compute(numbers)
         self._apply(replaced, numbers, sums)
@@ -386,7 +392,10 @@ class PageSums:
             table[number] = checksum
 
     def _save(self, path: str, gone: "array[int]", added: "array[int]", sums: "array[int]") -> None:
-        """Append a frame, or write the whole file again. After an error, the next commit tries to write all of it."""
+        """Append one commit's record to the checksum file, or rewrite the file if it has grown large.
+
+        After an error, the next commit rewrites the file.
+        """
         is_whole = not self._log_bytes or self._log_bytes > REWRITTEN_FROM_BYTES + 16 * len(self._sums)
         if is_whole:
             gone = array(_NUMBERS)

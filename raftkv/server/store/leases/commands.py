@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 _DRAW: Final = struct.Struct(">QI")
 _EFFECT: Final = struct.Struct(">cqQ")
 _INT64_MAX: Final = 2**63 - 1
-# A step deletes fewer keys of a lease than of a range. Each key of a lease may be on a different page, which has to be
-# read from disk and verified.
+# At most this many keys of a lease are deleted before apply yields to the event loop. The limit is low because each key
+# may be on a different page, which has to be read from disk and verified.
 _KEYS_PER_STEP_MAX: Final = 32
 
 

@@ -28,7 +28,7 @@ _SCAN_BYTES: Final = 16 * 1024 * 1024
 
 # The list `granted_or_ended` is cleared at this length. A store that only replays a log has no Lessor that drains it.
 GRANTED_OR_ENDED_MAX: Final = 1_000_000
-LOST_KEYS_MAX: Final = 100_000  # Only this many of the newest lost keys are kept.
+LOST_KEYS_MAX: Final = 100_000  # `Leases.lost_keys` keeps only this many of the keys deleted with their leases.
 
 
 class Lease:
@@ -85,7 +85,8 @@ class LeaseChanges(NamedTuple):
 class Leases:
     """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
 
-    `lost_keys`: the keys that were deleted with their leases, each with the user of its lease, read by job upkeep.
+    `lost_keys`: the keys that were deleted with their leases, each with the user of its lease. The maintenance of the
+    job queue reads them.
     """
 
     __slots__ = (
@@ -149,7 +150,7 @@ class Leases:
     def take_over(self, other: "Leases") -> None:
         """Take over from the Leases of another store with the same state.
 
-        The changes that the Lessor has not read yet move here, and so do the lost keys that job upkeep has not read.
+        The changes that the Lessor has not read yet move here, and so do the unread `lost_keys`.
         """
         self.granted_or_ended = other.granted_or_ended
         self.lost_keys = other.lost_keys
@@ -161,7 +162,7 @@ class Leases:
         return not self._leases
 
     def mark_as_restored(self) -> None:
-        """Mark all leases, for the first state of a new cluster."""
+        """Set `is_restored` on all leases, when a restore or a recovery creates a new cluster."""
         for lease_id, lease in self._leases.items():
             lease.is_restored = True
             self._leases_changed[lease_id] = lease.record()

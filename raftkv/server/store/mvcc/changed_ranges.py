@@ -1,4 +1,4 @@
-"""RANGE with `min_mod` over a large range. It is answered from the history if that is shorter than the range.
+"""RANGE with `min_mod` over a large range. It is answered from the events since `min_mod` if there are few.
 
 This is used only for reads outside the log that do not ask for the count. It returns the same keys as ranges.py.
 """

@@ -47,8 +47,8 @@ class Compaction:
         self._buffer = TableChange(LOG, [], [])
         self._buffer_bytes = 0
         self._removed: set[bytes] = set()  # The positions in LOG of the events to remove.
-        # The same positions are sorted in pieces, one per step, and merged while pages are rewritten. Sorting 50,000 at
-        # once took 25 ms.
+        # The positions in `_removed` are needed in order, but sorting 50,000 at once took 25 ms. So each step sorts
+        # those that it has found, and the sorted lists are merged while pages are rewritten.
         self._unsorted: list[bytes] = []
         self._pieces: list[list[bytes]] = []
         self._order: Iterator[bytes] = iter(())
@@ -116,8 +116,8 @@ class Compaction:
         self._phase, self._at_end = _WALKING, False
         self._resume: bytes | None = b"\0"
         self._encoded = self._key = b""
-        # The previous record, while it is not known whether its last pointer is needed. The fields are the item, the
-        # part of its value before the pointers, the other kept pointers, and the last pointer.
+        # The previous PAST record. Whether its last pointer can be removed depends on the key's next version. The
+        # fields are the item, the part of its value before the pointers, the other kept pointers, and the last pointer.
         self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
 
     # PAST: find superseded versions.
@@ -134,7 +134,8 @@ class Compaction:
         self._resume = window.resume
         self._at_end = self._resume is None
         if self._resume is None or self._resume[:-POSITION_BYTES] != self._encoded:
-            # The key is finished now, because the next commit may change HEAD and add records before this position.
+            # The current key's last pointer is decided in this step. Before the next step, a commit may change HEAD and
+            # add PAST records for that key.
             self._end_key()
         if self._unsorted:
             self._pieces.append(sorted(self._unsorted))
@@ -162,13 +163,13 @@ class Compaction:
         self._rewrite_record(item, head, kept + pointers[in_time:], len(pointers))
 
     def _end_key(self) -> None:
-        """The current key has no further records. Its newest version is in HEAD, or is a tombstone."""
+        """Finish a key after its last PAST record. Its newest version is in HEAD, or is a tombstone."""
         if self._undecided is not None:
             record = self._keyspace.get(HEAD, self._key)
             self._decide_last_pointer(superseded=record is not None and record[:POSITION_BYTES] < self._through)
 
     def _decide_last_pointer(self, *, superseded: bool) -> None:
-        """Decide whether to keep the last pointer of the previous record.
+        """Decide whether to keep the last version that the previous PAST record points to.
 
         A tombstone is dropped, because it is not needed once the older versions are gone.
         """

@@ -15,7 +15,8 @@ from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.queue_entries import may_be_entry
 
 RANGES_MAX = 1_024
-# The limit on the keys of all ranges except the longest. Above this limit or RANGES_MAX, the oldest range is evicted.
+# The most keys in the index, not counting the range with the most keys. Above this limit or RANGES_MAX, the oldest
+# range is evicted.
 KEYS_MAX = 1_000_000
 
 _BLOCKS_FREED_PER_STEP: Final = 8
@@ -63,7 +64,7 @@ class CreationOrder:
     """The indexed ranges of one store. They do not overlap: a new range replaces those that it overlaps.
 
     With `entries_only`, each range is the prefix of a lock, and holds only the keys that can be entries of the lock's
-    queue. An entry stays until its key is deleted.
+    queue. A key stays in the index until it is deleted.
     """
 
     __slots__ = ("_entries_only", "_forgotten", "_keys", "_ranges", "_starts")

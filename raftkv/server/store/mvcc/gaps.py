@@ -7,7 +7,7 @@ This is a cache in the memory of one member: nothing replicated depends on it.
 
 from bisect import bisect_left, bisect_right
 
-BOUNDS_MAX = 4_096  # At this many bounds, all gaps are dropped.
+BOUNDS_MAX = 4_096  # All gaps are dropped once they have this many start and end keys in total.
 
 
 class Gaps:

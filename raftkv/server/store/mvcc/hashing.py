@@ -4,7 +4,8 @@ It does not cover the file, because compaction removes superseded versions at a 
 the keys at the compacted revision in key order, then all later events up to the revision in order. It is computed in
 steps between other work. The value differs from etcd's, which covers etcd's own encoding.
 
-`hash_piece` does the same for a small piece, so that members can compare a large store little by little.
+`hash_piece` does the same for a piece (about 64 KiB of keys or events), so that members can compare a large store
+little by little.
 """
 
 import struct
@@ -39,13 +40,14 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# Keys are read this many at a time, which is about one piece of job records. Keys read beyond the piece are wasted.
+# Keys are read this many at a time. That many job records fill about PIECE_BYTES, so few keys are read in vain.
 PIECE_KEYS_READ: Final = 96
-# The limits on the events after a piece's revision, which must be read if keys were deleted since. Reading this much
-# takes tens of milliseconds.
+# To hash keys at a past revision, the later events are searched for deletes. These two limits bound that search.
+# Reading this much takes tens of milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
 LATER_BYTES_MAX: Final = 32 * 1024 * 1024
-# A place is where a piece starts: one of these bytes, followed by a key or by the position of an event.
+# A `place` says where `hash_piece` starts. It is one of these two bytes, followed by a key or by the position of an
+# event.
 _KEYS, _EVENTS = b"k", b"e"
 FIRST_KEYS: Final = b""
 FIRST_EVENTS: Final = _EVENTS + position_of(0)
@@ -107,7 +109,7 @@ class ContentHash:
 
 
 def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
-    """The checksum of the piece that starts at `place`, and the place of the next piece.
+    """Hash one piece: about PIECE_BYTES of keys or events from `place` on. Returns its checksum and the next place.
 
     The pieces from FIRST_KEYS on cover the keys at the revision. Those from FIRST_EVENTS on cover the events up to it.
     The last piece of each kind is followed by the first of the other kind. Equal data gives equal results. Members of
@@ -142,10 +144,10 @@ def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes
 
 
 def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
-    """The keys that a scan at the revision would miss, in order. Raises Overloaded.
+    """The keys that were deleted after `revision` and that a scan would miss, in order. Raises Overloaded.
 
-    A RANGE searches for them among all keys that have a history, which can be millions. The revision of a piece is only
-    a fraction of a second old, so the events since then are fewer.
+    They are taken from the events after `revision`. Those are few, because `revision` is only a fraction of a second
+    old. A RANGE would instead search all keys that have a history, which can be millions.
     """
     if mvcc.is_recent(revision):
         return []
@@ -167,13 +169,13 @@ def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after:
     new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
     if following is not None and len(new) == len(records):
         return _KEYS + following, True
-    # The place is right after the last new key, not at the next old key. So the next piece also shows whether this
-    # member lacks a key in between.
+    # Hashing continues right after the last skipped key, not at the next existing key. So the next checksum also
+    # reveals a key between the two that is missing on this member.
     return _KEYS + key_of(new[-1]) + b"\0" if new else place, False
 
 
 def after_compaction(place: bytes, compact_revision: Revision) -> bytes:
-    """The place at which to continue after `hash_piece` has raised Compacted."""
+    """The start of the next piece to hash after `hash_piece` has raised Compacted."""
     return place if place[:1] != _EVENTS else max(place, _EVENTS + position_of(compact_revision + 1))
 
 

@@ -14,7 +14,9 @@ from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.records import POSITION, POSITION_BYTES, PUT_EVENT, revision_of
 
 _PAGES_PER_READ: Final = 4
-_PASSED_PER_PUT: Final = 8  # Skipping this many events in memory takes as long as a caller needs for one put.
+# `read_puts` examines this many in-memory events per requested put. Skipping that many takes about as long as the
+# caller needs to process one put.
+_PASSED_PER_PUT: Final = 8
 _unpack_position = POSITION.unpack_from
 
 
@@ -26,8 +28,8 @@ def position_of(revision: Revision, sub: int = 0) -> bytes:
 def read_events(mvcc: Mvcc, position: bytes, events_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
     """Events from `position` on, at least one if there is any, and the position to continue at.
 
-    That position is None if there are no more events. It is inside a revision only if that revision may have more
-    events.
+    That position is None if there are no more events. It points into the middle of a revision only if that revision may
+    have more events.
     """
     assert events_max > 0 and not mvcc.sub, "no command is in progress"
     revision, sub = _unpack_position(position)

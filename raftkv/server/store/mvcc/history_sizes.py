@@ -14,7 +14,8 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, revision_of
 
 MARK_BYTES_MIN: Final = 1024
-MARKS_PER_HISTORY: Final = 128  # A new mark is set when the history has grown by 1/128 of its size.
+# A mark records the history's size at one revision. A new one is added whenever the history has grown by 1/128.
+MARKS_PER_HISTORY: Final = 128
 SAMPLES_MAX = 1024
 SAMPLE_EVENTS_MAX: Final = 128  # At most this many events are read from one sampled revision.
 EVENTS_PER_STEP: Final = 32
@@ -29,8 +30,8 @@ class HistorySizes:
 
     def __init__(self, mvcc: Mvcc) -> None:
         self._mvcc = mvcc
-        # Revisions in ascending order, each with `Mvcc.history_bytes_added` at that revision. Those from before the
-        # store was opened have negative figures.
+        # Revisions in ascending order, each with `Mvcc.history_bytes_added` at that revision. The byte counts are
+        # negative for revisions from before the store was opened.
         self._marks: list[tuple[Revision, int]] = [(mvcc.revision, 0)]
         self.next_mark_bytes = MARK_BYTES_MIN
         self._stride = 1 + (mvcc.revision - self._oldest) // SAMPLES_MAX
@@ -42,7 +43,10 @@ class HistorySizes:
         return max(self._mvcc.compact_revision, 1)
 
     def mark(self) -> None:
-        """Record the current size as a mark. Call it after an entry that has grown the history to `next_mark_bytes`."""
+        """Record the history's size at this revision.
+
+        Call it after an entry that has grown the history to `next_mark_bytes`.
+        """
         added_bytes = self._mvcc.history_bytes_added
         self._marks.append((self._mvcc.revision, added_bytes))
         del self._marks[: self._oldest_mark()]

@@ -8,7 +8,7 @@ numbers. This is a cache in the memory of one member: nothing replicated depends
 from bisect import bisect_left, bisect_right
 from typing import Callable, TypeAlias
 
-BOUNDS_MAX = 16_384  # Above this many bounds of counted ranges, all counts are dropped.
+BOUNDS_MAX = 16_384  # All counts are dropped once requests have added more than this many block boundaries.
 
 # Counts keys from a start up to an end, and returns where to continue (None: at the end).
 ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]

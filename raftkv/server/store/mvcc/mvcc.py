@@ -60,7 +60,8 @@ class Indexes:
         self.counts = KeyCounts()
         self.gaps = Gaps()
         self.order = CreationOrder()
-        # The queue entries of locks. This index is created for the first lock that has other keys below its name.
+        # Like `order`, but with only the keys that queue for a lock. It is created once a lock's prefix also contains
+        # unrelated keys.
         self.entries: CreationOrder | None = None
 
     def created(self, key: bytes, revision: Revision) -> None:
@@ -119,11 +120,12 @@ class Mvcc:
         self._deleted_revision = revision
         self._committed_history_bytes = 0
         self.sub = 0
-        self.is_applying = False  # True between two steps of a large entry. The store must not be read then.
+        # True while a large log entry is only partly applied. The store must not be read then.
+        self.is_applying = False
         self.keys_per_step = KEYS_PER_STEP
         self.keys_scanned = 0  # a measure of the time that ranges have taken
         self.events: list[bytes] = []  # The events of the entry that is being applied. The digest covers them.
-        self.stats = StoreStats()  # The watch hub replaces this with its own, which outlives the store.
+        self.stats = StoreStats()  # The watch hub replaces these counters with its own, which outlive the store.
 
     @property
     def history_bytes_added(self) -> int:
@@ -138,14 +140,14 @@ class Mvcc:
         self.stats.puts += len(events) - deletes
 
     def drop_frozen(self) -> None:
-        """Drop the frozen overlay, which is committed."""
+        """Drop the frozen overlay, once its changes are committed to the keyspace."""
         assert self.frozen is not None, "there is a frozen overlay"
         self._deleted_revision = max(self._deleted_revision, self.frozen.deleted_revision)
         self._committed_history_bytes += self.frozen.superseded_bytes
         self.frozen = None
 
     def is_recent(self, revision: Revision) -> bool:
-        """Whether a scan at `revision` is about as fast as one at head: it need not search PAST for deleted keys."""
+        """Whether a scan at `revision` is as fast as a current one: it need not search PAST for deleted keys."""
         return revision >= self._deleted_revision
 
     def get(self, key: bytes) -> bytes | None:
@@ -341,7 +343,7 @@ class Mvcc:
         return len(keys), resume
 
     def list_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[Collection[bytes], bytes | None]:
-        """Like `scan` at head, but reads no values, and the keys are in no order."""
+        """Like `scan` at the current revision, but reads no values, and the keys are in no order."""
         if end is not None and start >= end:
             return (), None
         keys, resume = self.keyspace.keys(HEAD, start, end, items_max)
@@ -365,7 +367,7 @@ class Mvcc:
         return held, resume
 
     def count_keys(self, start: bytes, end: bytes | None) -> int | None:
-        """The number of keys at head, including changes in progress. Returns None until it is done: call it again."""
+        """The current number of keys in a range, including changes in progress. None: not done yet, call it again."""
         return self._indexes().counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
 
     def in_creation_order(self, start: bytes, end: bytes | None, entries_only: bool) -> OrderedRange:
@@ -477,7 +479,7 @@ class Mvcc:
             key, encoded = version_index.decode_item(window.items[0])
             position = encoded + version_index.LAST_POSITION
             if version_index.is_long(encoded):
-                # Keys with the same long prefix are ordered by digest, so the whole group must be sorted.
+                # Keys with the same long prefix are ordered by digest, so all of them are read and sorted.
                 group, position = self._past_group(encoded[: version_index.PLAIN_KEY_BYTES])
             else:
                 group = [key]

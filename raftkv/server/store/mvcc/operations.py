@@ -42,7 +42,7 @@ def put(mvcc: Mvcc, command: Command) -> list[Any] | None:
 
 
 def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
-    """As `delete_range` for a DELETE_RANGE of one key, which takes no steps."""
+    """Like `delete_range` for a single key, but a plain function instead of a generator."""
     key: bytes = command[2]
     flags: int = command[4]
     record = mvcc.get(key)
@@ -96,7 +96,9 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
             yield
         found, start = mvcc.scan(start, end, None, window)
         records += budget.take(found)
-        window *= 4  # Another round is needed only if the window held deleted keys, so the next window is larger.
+        # The loop repeats only if the scan met deleted keys. More of them may follow, so the next scan covers more
+        # keys.
+        window *= 4
     if not new_prefix:
         mvcc.delete(records)
         return list(map(key_value, records))
@@ -113,9 +115,9 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
 
 
 def pieces(mvcc: Mvcc, key: bytes, range_end: bytes, revision: Revision | None = None) -> Iterator[list[bytes]]:
-    """The records of a range, in pieces that take a step each.
+    """The records of a range, in lists that are short enough to process without yielding to the event loop.
 
-    `revision` None: the current ones, including changes in progress. The caller may delete the keys of a piece before
+    `revision` None: the current ones, including changes in progress. The caller may delete the keys of one list before
     it takes the next one.
     """
     if not range_end:

@@ -1,8 +1,8 @@
 """One layer of changes that are applied but not committed yet, as dicts in front of the keyspace.
 
 Only apply writes to it. Once frozen for a commit, it never changes, so the commit thread can read it without a lock.
-Keys are kept in a few sorted runs of decreasing length. So a put costs one list append, and a range only sorts the keys
-added since the last one.
+Keys are kept in a few sorted runs of decreasing length. So a put costs one list append, and a range read only sorts the
+keys added since the previous range read.
 """
 
 from bisect import bisect_left
@@ -41,7 +41,7 @@ class Overlay:
 
     @property
     def growth_bytes(self) -> int:
-        """About how much its commit adds to the keyspace: all events to LOG, and the difference to HEAD."""
+        """About how many bytes committing this layer adds: all its events in LOG, plus the net growth of HEAD."""
         events_bytes = self.size_bytes - len(self.log) * (RECORD_OVERHEAD_BYTES - INDEX_BYTES)
         return events_bytes + max(0, events_bytes - self.superseded_bytes)
 

@@ -13,8 +13,8 @@ Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of th
 Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
 
 # A key costs more than its bytes: it needs headers and free space in pages. It is also stored more often than its
-# value, as the key in HEAD and in LEASES. With these charges, keys of any shape take at most about 3.5 times the space
-# that they are charged for (docs/teams.md).
+# value, because the tables HEAD and LEASES use it as their key. With these charges, keys of any shape take at most
+# about 3.5 times the space that they are charged for (docs/teams.md).
 KEY_OVERHEAD_BYTES: Final = 256
 KEY_COPIES: Final = 3
 
@@ -55,7 +55,7 @@ class RangeSize:
 
 
 class RangeSizes:
-    """Finds the sizes that a key belongs to, by one bisection."""
+    """Finds each RangeSize whose ranges contain a key, by one bisection."""
 
     __slots__ = ("_sizes", "_starts")
 

@@ -111,8 +111,8 @@ RECENT_ITEMS_PER_STEP: Final = 512
 PAST_ITEMS_PER_STEP: Final = 256
 EVENTS_PER_STEP: Final = 1024
 EVENT_BYTES_PER_STEP: Final = 1024 * 1024
-# For a range at most this many revisions old, the count is the current count corrected by the events since. For an
-# older range, the keys are read.
+# A read at most this many revisions in the past derives its count from the current count and the events since. A read
+# further in the past counts by reading the keys.
 COUNTED_REVISIONS_MAX: Final = 100_000
 KEYS_PER_STEP: Final = 2048
 
@@ -257,15 +257,14 @@ class RangeCursor:
         revision, wanted, covered = None if self._live else self._revision, window, window
         records, self._next = mvcc.scan(self._next, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
-            # The scan met recently deleted keys, as at the head of a queue. It continues in growing windows instead of
-            # many short steps. Each window has room for the missing records, plus as many deleted keys as were skipped
-            # so far.
+            # The scan met recently deleted keys, as at the head of a queue. Each further scan covers the records that
+            # are still missing, plus as many keys as were skipped so far. This avoids many short scans.
             window = min(wanted - len(records) + covered - len(records), items_max - covered)
             covered += window
             following, self._next = mvcc.scan(self._next, self._end, revision, window)
             records += following
         if left is not None and not self._counted:
-            del records[left:]  # A scan may return more records than requested, and it continues after all of them.
+            del records[left:]  # A scan may return more records than requested.
         self._count += len(records)
         if not self._full:
             self._add_records(records if self._bounds is None else list(filter(self._within_bounds, records)))

@@ -166,7 +166,8 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
 def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
     """Whether one of the transaction's earlier deletes covers the key.
 
-    The duplicate-key rule does not cover open-ended deletes, so this can happen. etcd panics on such a key.
+    Validation refuses a put of a key that the same transaction deletes, unless that delete is open-ended. etcd panics
+    on such a key.
     """
     for delete in deletes:
         end = range_bound(delete[2], delete[3])

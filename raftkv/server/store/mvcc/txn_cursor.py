@@ -1,6 +1,7 @@
 """A READ_TXN as a cursor.
 
-It is not in transactions.py, because the store refers to cursors weakly, which compiled classes do not allow.
+It is not in transactions.py, because that module is compiled. The store holds weak references to cursors, and compiled
+classes do not support them.
 """
 
 from raftkv.server.store.mvcc.mvcc import Mvcc

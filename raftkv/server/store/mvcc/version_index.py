@@ -88,7 +88,7 @@ def pack_all_pointers(keys: Sequence[bytes], past: Mapping[bytes, bytes | list[b
 
 
 def unpack_pointers(item: Item) -> tuple[bytes, list[bytes]]:
-    """The part of a record before its pointers, and the pointers."""
+    """Split the value of a PAST record into its header (the whole key, for a long key) and its pointers."""
     value = item[1]
     start = _U32.size + _U32.unpack_from(value)[0] if is_long(item[0][:-POSITION_BYTES]) else 0
     return value[:start], [value[offset : offset + POINTER_BYTES] for offset in range(start, len(value), POINTER_BYTES)]

@@ -305,7 +305,8 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
 def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
     """Make the grants and return them.
 
-    When a head starts to keep its turn (rule 7 of schedule.py), the order changes, so the decision is repeated.
+    A decision can move a blocked request ahead of the fair-share order (`keeps_turn`, rule 7 of schedule.py). The
+    decision is then repeated with the new order.
     """
     granted: list[Request] = []
     while True:

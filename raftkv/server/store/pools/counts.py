@@ -1,4 +1,4 @@
-"""How many requests of pools each user, tenant and pool has, for the shares of `pool_requests_max`."""
+"""Counts pool requests per user, tenant and pool, so that none of them can use up `pool_requests_max` alone."""
 
 from typing import Iterable, NamedTuple
 
@@ -14,7 +14,7 @@ class Holder(NamedTuple):
 
 
 def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str | Holder]:
-    """The holders that a request counts for. The first is its user or, if it has no user, its tenant."""
+    """The keys under which a request is counted. The first is its user or, if it has no user, its tenant."""
     of_tenant: list[str | Holder] = [Holder(None, tenant)] if tenant else []
     if user:
         return [user, *of_tenant]
@@ -23,7 +23,7 @@ def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str 
 
 
 class RequestCounts:
-    """Granted and waiting requests by holder."""
+    """The number of granted and waiting requests per user, tenant and pool."""
 
     __slots__ = ("_holders", "tally")
 

@@ -35,9 +35,10 @@ def numbers(bits: Bits) -> list[int]:
 
 
 class Ladder:
-    """Sorted items in blocks, with the set of each block. `all` is the set of all items.
+    """A sorted index that answers queries with bit sets. `all` is the bit set of all items.
 
-    `bits_of` gives the set that the last field of an item stands for. The sets of two items must not overlap.
+    The items are kept in blocks, each with its own bit set. `bits_of` gives the set that the last field of an item
+    stands for. The sets of two items must not overlap.
     """
 
     __slots__ = ("_before", "_bits", "_bits_of", "_blocks", "_known", "all")
@@ -103,14 +104,14 @@ class Ladder:
         return self.all ^ self.below((amount + 1,))
 
     def first(self, among: Bits) -> Item:
-        """The first item in a set, which must contain one."""
+        """The first item whose bit is in `among`. There must be such an item."""
         before = self._prefixes(len(self._blocks))
         index = bisect_left(before, True, key=lambda bits: bits & among != 0) - 1
         bits_of = self._bits_of
         return next(item for item in self._blocks[index] if bits_of(item[-1]) & among)
 
     def last(self, among: Bits) -> Item:
-        """The last item in a set, which must contain one."""
+        """The last item whose bit is in `among`. There must be such an item."""
         among &= self.all
         index = bisect_left(self._prefixes(len(self._blocks)), True, key=lambda bits: bits & among == among) - 1
         bits_of = self._bits_of

@@ -4,8 +4,8 @@ Running the scheduler with each grant at its limit would give no bound: a grant 
 machine, who is backfilled, and the shares, and that can delay a request. These two bounds hold no matter when grants
 end:
 
-- `_in_order`, for a request whose predecessors are known and are never passed over. It extends the start that backfill
-  computes for a head (rule 6 of schedule.py) to each request in turn.
+- `_in_order`, for a request whose predecessors in the queue are known and are never skipped. Backfill computes a latest
+  start for the first blocked request (rule 6 of schedule.py); this does so for each request in turn.
 - `_in_any_order`, for all others. A request only waits while a pool or its tenant's quota is full, and the grants and
   the requests that may come first can keep them full only for a limited time.
 
@@ -35,7 +35,7 @@ class _Unknown(Exception):
 
 
 class _Planned(NamedTuple):
-    """A predecessor in one pool: its latest end, and the machines that it may get."""
+    """A request that is ahead in one pool's queue: its latest end, and the machines that it may get."""
 
     ends_ms: Milliseconds
     id: str
@@ -44,7 +44,7 @@ class _Planned(NamedTuple):
 
 
 def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str, Any]:
-    """The field `latest_start` of POOL_WHY (wire/pools.py). `before`: the requests whose turn comes first now."""
+    """The field `latest_start` of POOL_WHY (wire/pools.py). `before`: the requests now ahead of this one."""
     requests = decision.requests
     from_ms = eligible_ms(request, requests.pools)
     if from_ms is None or not requests.ever_able() >> requests.number_of[request.id] & 1:
@@ -62,7 +62,10 @@ def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str
 
 
 class _Bounds:
-    """The bounds on the start of one request. `from_ms` is when it reaches the threshold, or now if it has."""
+    """The upper bounds on the start time of one request.
+
+    `from_ms` is when its weight reaches the pools' threshold, or now if it already has.
+    """
 
     def __init__(self, decision: Decision, request: Request, before: Bits, from_ms: Milliseconds) -> None:
         self._requests = requests = decision.requests
@@ -91,7 +94,7 @@ class _Bounds:
             except _Unknown as unknown:
                 unlimited = unlimited or unknown.unlimited
                 continue
-            # For a head the bound is exact, so the second bound cannot improve it.
+            # With no request ahead, the first bound is exact, so the second cannot improve it.
             if starts_ms < NEVER_MS and not self._before:
                 break
         return starts_ms, unlimited
@@ -121,8 +124,8 @@ class _Bounds:
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.keeps_turn:
             return False
-        # A head that blocks other machines can also start to keep its turn. The weights then decide between the two
-        # requests.
+        # A request that waits for other machines can also get `keeps_turn` later, and the weights then decide between
+        # the two. So this request must block all machines, or be first by weight.
         return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
 
     def _blocks_all(self, line: Line) -> bool:
@@ -156,7 +159,7 @@ class _Bounds:
     # The first bound.
 
     def _in_order(self) -> Milliseconds:
-        """The bound if each request starts once its predecessors have started and it has room.
+        """The latest start if requests start in queue order, each as soon as it fits.
 
         Returns NEVER_MS if this bound does not apply. Later requests are ignored: backfill grants them only resources
         that no predecessor needs, or only until a predecessor's latest start.
@@ -165,8 +168,8 @@ class _Bounds:
         if not self._keeps_place() or self._before & ~requests.able():
             return NEVER_MS
         ahead = self._before.bit_count()
-        # With machines, each request examines the predecessors that still run. Give up at once if that would exceed
-        # STEPS_MAX.
+        # In a pool with machines, each request is compared with all earlier ones that still run. The computation gives
+        # up at once if that would exceed STEPS_MAX.
         if any(line.pool.machines and ahead * min(ahead // 2, line.granted) > STEPS_MAX for line in self._lines):
             raise _Unknown
         rivals, queue = self._rivals(), self._listed(self._before | self._bit)
@@ -242,7 +245,7 @@ class _Bounds:
         return NEVER_MS
 
     def _unlimited(self, line: Line, blocked: Request, planned: list[_Planned]) -> Request | None:
-        """A grant or predecessor without a run limit that holds what a request needs."""
+        """A grant or predecessor without a run limit that holds resources which `blocked` needs."""
         wanted = blocked.demand[line.name]
         among = line.machines.large_enough(wanted, blocked.avoid)
         holders = [one for one in _grants(line) if not one.max_run_ms and _is_on(line, one, among)]
@@ -262,7 +265,7 @@ class _Bounds:
         for line in self._lines:
             machines, grants = line.machines, list(_grants(line))
             waiting = [self._requests.waiting[number] for number in numbers(rivals & line.order.all)]
-            # The bit numbers differ between members, so the requests are sorted by id to get the same answer.
+            # Each member numbers the requests differently. Sorting by id makes all members give the same answer.
             waiting.sort(key=lambda one: one.id)
             by_machines: dict[Bits, list[Request]] = {}  # A pool without machines has a single entry, with the key 0.
             for one in waiting:
@@ -305,7 +308,7 @@ class _Bounds:
                 runs.append((self._left_ms(one), min(load, _WHOLE)))
         # Keeping all machines full for a time T takes count * _WHOLE * T of work. Each holder contributes load *
         # min(its run time, T). `work` is the contribution of the holders that have ended by T. `lack` is the load that
-        # they must supply, beyond that of the holders that still run.
+        # is missing to fill all machines with only the holders that still run at T.
         work, lack = 0, count * _WHOLE - sum(load for _, load in runs)
         for run_ms, load in sorted(runs):
             if lack > 0 and (run_ms == NEVER_MS or work < lack * run_ms):
@@ -379,7 +382,7 @@ def _meet(machines: Bits, others: Bits) -> bool:
 
 
 def _largest(holders: list[Request], line: Line, resources: Amounts) -> Request | None:
-    """The holder to name in the answer: a grant if there is one, and the holder with most of the resources.
+    """The request to name as the cause of the wait. Grants are preferred, then whichever has most of `resources`.
 
     Every member chooses the same one.
     """

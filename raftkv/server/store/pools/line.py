@@ -16,7 +16,8 @@ from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
-# Shares are fractions with denominators below 2**128. Multiplied by this and rounded down, they keep their exact order.
+# A tenant's share (the fraction of the pool that it uses) is stored as an integer: multiplied by this and rounded down.
+# That preserves the exact order of shares, because their denominators are below 2**128.
 _SHARE_SCALE: Final = 1 << 256
 _BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
@@ -39,13 +40,15 @@ class Tenant:
 
 
 class Line:
-    """One pool. The sets `over_quota` and `held` and the ladder `shares` are valid after `refresh`."""
+    """The index of one pool's queue and grants. `over_quota`, `held` and `shares` are valid after `refresh`."""
 
     def __init__(self, name: str, pool: Pool) -> None:
         self.name = name
         self.pool = pool
         self.order = Ladder()  # All waiting requests, sorted by `place`.
-        self.ranked: Bits = 0  # The requests whose turn this pool decides (see `Requests.lane`).
+        # The requests whose queue position follows this pool's settings. A request for several pools is ranked by only
+        # one of them (`Requests.lane`).
+        self.ranked: Bits = 0
         self.wants: dict[str, Ladder] = {}  # For each resource, the requests sorted by the amount that they want.
         self.avoiders: dict[str, Bits] = {}  # For each machine, the requests that avoid it.
         self.cornered: Bits = 0  # The requests that avoid every machine that is large enough for them.
@@ -53,7 +56,7 @@ class Line:
         self.over_quota: Bits = 0
         # The requests that wait behind a request of their own tenant that is currently over the quota.
         self.held: Bits = 0
-        self.keeping: Bits = 0  # The requests that keep their turn (rule 7 of schedule.py).
+        self.keeping: Bits = 0  # The requests that go ahead of the fair-share order (`Request.keeps_turn`).
         self.shares = Ladder(bits_of=int)  # Each item is (share, tenant, set of requests).
         self.tenants: dict[str, Tenant] = {}
         self.stale: set[str] = set()  # The tenants that `refresh` must update.
@@ -67,7 +70,7 @@ class Line:
 
     @property
     def slope(self) -> int:
-        """The points that a waiting request gains in an hour."""
+        """The weight, in points, that a waiting request gains per hour."""
         return self.pool.age_weight + self.pool.staleness_weight
 
     def place(self, request: Request, number: int) -> Item:
@@ -202,10 +205,14 @@ class Line:
     # Quotas and shares.
 
     def refresh(self, able: Bits, waiting: dict[int, Request]) -> None:
-        """Update what depends on changed tenants and machines. `able`: the requests that only wait for room."""
+        """Recompute the quota state and fair shares of changed tenants, and the requests that fit changed machines.
+
+        `able`: the requests that have reached the threshold and are not too large (`Requests.able`).
+        """
         self.could_get.update()
         self.fit_now.update()
-        # All old items are removed first, because a bit may have been reused by another tenant's request.
+        # All outdated items leave `shares` before any is added. The bit of a removed request may now belong to another
+        # tenant's request, and items must not have bits in common.
         for name in self.stale:
             while self.tenants[name].share_items:
                 self.shares.remove(self.tenants[name].share_items.pop())
@@ -240,8 +247,8 @@ class Line:
             tenant.share_items.append((_BEFORE_ALL_SHARES, name, keeping))
             rest ^= keeping
         if tenant.grants and rest & able & self.ranked:
-            # The grants that have overtaken a tenant's first request do not count against that request. Otherwise
-            # backfill could keep the share high for ever, and a large request would starve.
+            # The tenant's first request is ranked by a share that omits the tenant's grants that overtook it. Otherwise
+            # backfill could keep the tenant's share high for ever, and a large request would starve.
             number = self.order.first(rest & able & self.ranked)[-1]
             first, used = waiting[number], dict(tenant.used)
             for _, _, grant in tenant.grants[bisect_left(tenant.grants, (first.order + 1,)) :]:
@@ -279,7 +286,7 @@ class Line:
                 return before_ms
             return self.ends[name].room_ms(wanted, machines.free.of[number], before_ms)
 
-        # The answer of the last decision still holds for the machines that have not changed since.
+        # The cached result of an earlier call still holds for the machines that have not changed since.
         question = (among, *wanted.items())
         room_ms, best, changed = self._rooms.pop(question, (NEVER_MS, NO_MACHINE, None))
         if changed is None or (best in changed and on(best, NEVER_MS) > room_ms):
@@ -301,7 +308,7 @@ class Line:
             changed.add(machine)
 
     def within(self, has: Amounts, among: Bits) -> Bits:
-        """The requests that want no more of this pool than `has`."""
+        """The requests in `among` whose demand in this pool fits into the amounts `has`."""
         for resource, ladder in self.wants.items():
             if among:
                 among ^= among & ladder.above(has.get(resource, 0))
@@ -309,7 +316,7 @@ class Line:
 
 
 class Matches:
-    """For each machine of a pool, the waiting requests that it has enough for and that do not avoid it.
+    """For each machine of a pool, the waiting requests that fit on it and do not avoid it.
 
     The bit of a removed request is cleared lazily. The next request reuses it, and often matches the same machines.
     """
@@ -344,7 +351,7 @@ class Matches:
         self._outdated |= 1 << machine
 
     def on(self, machines: Bits, among: Bits) -> Bits:
-        """The requests that one of the machines has enough for."""
+        """The requests in `among` that fit on at least one of `machines`."""
         if not machines or not among:
             return 0
         self.update()

@@ -43,7 +43,7 @@ class Ends:
             del self._grants[place]
 
     def room_ms(self, wanted: Amounts, free: Amounts, before_ms: Milliseconds) -> Milliseconds:
-        """The first end after which `wanted` is free, or `before_ms` if that is earlier."""
+        """The time at which enough grants have ended for `wanted` to be free, or `before_ms` if that is earlier."""
         grants, sums = self._grants, self._sums
         count = bisect_left(grants, (before_ms,))
         if count < len(sums):  # most machines are ruled out here
@@ -102,7 +102,7 @@ class Levels:
     def largest(self, caps: Iterable[tuple[str, int]], among: Bits) -> int:
         """The machine with the most of the first resource; later resources break ties.
 
-        Amounts count up to their caps.
+        `caps` pairs each resource with a cap. All amounts at or above the cap count as equal.
         """
         for resource, cap in caps:
             if among & self.above(resource, 0):
@@ -137,7 +137,7 @@ class Machines:
         return (found & ~self.named(avoid) or found) if avoid else found
 
     def lack(self, levels: Levels, wanted: Amounts, among: Bits, what: str) -> dict[str, Any]:
-        """Describe what is lacking on the machine that has most of what is wanted.
+        """Describe the resource that is short on the machine that comes closest to `wanted`.
 
         `what` is the field name under which the machine's amount is reported.
         """

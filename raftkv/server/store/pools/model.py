@@ -77,7 +77,8 @@ class Request:
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
     user: str = ""  # The owner. It is empty if the request was made without authentication, or in FIRST_FORMAT.
-    keeps_turn: bool = False  # rule 7 of schedule.py
+    # True once the request goes ahead of the fair-share order, so that it cannot starve (rule 7 of schedule.py).
+    keeps_turn: bool = False
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 15)
@@ -87,7 +88,7 @@ class Request:
         return not self.token
 
     def is_same(self, other: "Request") -> bool:
-        """Whether both ask for the same, so that the second one is a retry."""
+        """Whether `other` has the same lease, demand, tenant and class, and so is a retry of this request."""
         return (
             self.lease == other.lease
             and self.demand == other.demand
@@ -98,7 +99,7 @@ class Request:
     def changed_to(self, other: "Request") -> "Request":
         """This request with the options of a later one.
 
-        It keeps its age, and is unchanged once its end is announced.
+        The request keeps its age. A grant whose end was already announced is returned unchanged.
         """
         if self.notice_ms:
             return self
@@ -165,7 +166,7 @@ def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
 
 
 def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
-    """The time between the notice and the end of a grant: the longest of its pools."""
+    """The time between the announcement of a grant's end and that end: the longest `grace_ms` of its pools."""
     return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
 
 

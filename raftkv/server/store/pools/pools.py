@@ -117,7 +117,7 @@ class Pools:
 def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
     """The committed state at a replicated time.
 
-    The next deadline is computed, because the scheduler ran after every entry.
+    The scheduler need not run now, because it ran after every entry. Only its next deadline is computed.
     """
     loaded = Pools()
     start: bytes | None = POOL_RECORD

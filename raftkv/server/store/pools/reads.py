@@ -1,7 +1,7 @@
 """The reads of pools: their usage, the queue, and why a request waits.
 
 The reasons are not stored. They are computed by running the scheduler again, at the applied replicated time.
-That time stands still on an idle cluster, so durations are counted up to `now_ms` if that is later: the leader's clock.
+That time stands still on an idle cluster. So durations are counted up to `now_ms`, the leader's clock, if it is later.
 """
 
 from typing import Any, Final, Mapping, Sequence
@@ -18,7 +18,8 @@ from raftkv.server.store.pools.schedule import Decision, Reason
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
-# Beyond this many rows of a listing, a request that waits behind another one does not report what it lacks.
+# Up to this row of a queue listing, a request that waits behind another one also reports which resource is short, with
+# the wanted and the free amount. Later rows omit these figures.
 FIGURES_ROWS_MAX: Final = 500
 SHARES_BEFORE_MAX: Final = 5
 STEP_ROWS = 1000

@@ -1,6 +1,7 @@
 """The requests of all pools, with the indexes that let the scheduler decide without walking them.
 
-Each waiting request has a bit (ladder.py), and each pool an index (line.py). The deadlines are kept here, too.
+Sets of waiting requests are integers with one bit per request (ladder.py). Each pool has an index (line.py). The
+deadlines are kept here, too.
 """
 
 from heapq import heapify, heappop, heappush
@@ -33,7 +34,8 @@ class Requests:
         self.by_run = Ladder()  # The waiting requests with a run limit, sorted by that limit plus the grace period.
         self.in_several: Bits = 0  # The waiting requests that want more than one pool.
         self._numbers: Bits = 0
-        self._early = Ladder()  # The requests below the threshold, sorted by the time at which they reach it.
+        # The requests whose weight is below their pools' threshold, sorted by the time at which they reach it.
+        self._early = Ladder()
         self._unable: Bits = 0
         # These three hold the value under which each request is indexed, which is needed to remove it.
         self._early_ms: dict[int, Milliseconds] = {}
@@ -105,7 +107,7 @@ class Requests:
     # For the scheduler.
 
     def advance(self, now_ms: Milliseconds) -> None:
-        """Take note of the requests that have reached the threshold."""
+        """Make the requests eligible whose weight has reached their pools' threshold by `now_ms`."""
         for number in numbers(self._early.below((now_ms + 1,))):
             self._early.remove((self._early_ms.pop(number), number))
             request = self.waiting[number]
@@ -137,7 +139,11 @@ class Requests:
         return [found[each] for each in sorted(found)]
 
     def lane(self, request: Request) -> Line:
-        """The pool that decides the turn of a request: its first one with fair shares, or else its first one."""
+        """The pool whose settings decide a request's position in the queue.
+
+        It is the first by name of the request's pools with fair shares. If there is none, it is the first of all its
+        pools.
+        """
         shared = [name for name in request.demand if self.pools[name].share]
         return self.lines[min(shared) if shared else main_pool(request)]
 

@@ -60,29 +60,31 @@ class Reason(NamedTuple):
 
 
 class _Blocked:
-    """What the blocked requests have claimed of one pool."""
+    """The resources and machines of one pool that are held back for blocked requests."""
 
     __slots__ = ("counts", "heads", "kept", "wanted")
 
     def __init__(self) -> None:
-        # Each head with the machines that it blocks. A pool without machines has one head.
+        # Each head (the first request to block a machine) with the machines that it blocks. A pool without machines has
+        # one head.
         self.heads: list[tuple[Request, Bits]] = []
-        self.kept: Bits = 0  # the machines of all heads
+        self.kept: Bits = 0  # All machines that the heads block.
         # The total that the blocked requests want. It is used only in a pool without machines.
         self.wanted: Amounts = {}
         self.counts: dict[str, int] = {}  # How many blocked requests want each resource.
 
 
 def _lends(line: Line) -> bool:
-    """Whether a pool without machines grants what its blocked requests do not want (rule 6)."""
+    """Whether a pool without machines grants later requests the resources that blocked ones do not need (rule 6)."""
     return line.pool.backfill or line.pool.share
 
 
 class Decision:
     """One scheduling decision for a group of linked pools. It leaves the indexes as it found them.
 
-    `explains` must be set if `reason` will be called. `keepers` are the heads that keep their turn from now on.
-    `is_settled` is true if no later decision can grant anything or find a keeper, unless something changes.
+    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that go ahead of the
+    fair-share order from now on (rule 7). `is_settled` is true if no later decision can grant anything or find a
+    keeper, unless something changes.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class Decision:
         # For each tenant, the kinds (`_kind`) of its blocked requests. Only FIRST_FORMAT uses this; see `_take_turn`.
         self._blocked_kinds: dict[str, set[Item]] = {}
         self._able = requests.able()
-        self._open: Bits = 0  # the requests whose turn could change the outcome
+        self._open: Bits = 0  # The requests still to be examined, because they could change the outcome.
         for line in lines:
             self._open |= line.order.all & self._able
         self._open &= ~self._stopped()
@@ -150,7 +152,7 @@ class Decision:
                         self.keepers[head.id] = head
 
     def _stopped(self) -> Bits:
-        """The requests that a quota stops."""
+        """The requests that are over their tenant's quota, or that wait behind such a request of their tenant."""
         stopped = 0
         for line in self.lines:
             line.refresh(self._able, self.requests.waiting)
@@ -160,7 +162,7 @@ class Decision:
     # The order.
 
     def turn(self, line: Line, place: Item, share: int) -> Item:
-        """The sort key that orders requests across pools, from a request's place in the pool that decides its turn."""
+        """The sort key that orders requests across pools. `place` is the request's sort key within the pool `line`."""
         lead, at_zero, *age = place
         weight = line.slope * self.now_ms - at_zero
         if not self.has_teams:
@@ -168,7 +170,7 @@ class Decision:
         return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
     def before(self, line: Line, turn: Item) -> Bits:
-        """The requests ranked by this pool that come before `turn`, if nothing is granted."""
+        """The requests ranked by the pool `line` that sort before the key `turn`, if nothing is granted."""
         primary, share, secondary, *age = turn
         grown = line.slope * self.now_ms
         if not self.has_teams:
@@ -207,19 +209,19 @@ class Decision:
             place = line.order.first(among & line.shares.below((share + 1,)))
         return self.turn(line, place, share)
 
-    # The turn of one request.
+    # Examining one request.
 
     def _take_turn(self, request: Request, number: int) -> bool:
-        """Grant a request, or let it block others. Returns whether the open requests should be narrowed."""
+        """Grant a request, or let it block others. Returns whether `_narrow` should run next."""
         lines = [self.requests.lines[name] for name in request.demand]
         if self._blocked_kinds and self._over_quota(request) is not None:
-            # In FIRST_FORMAT, a request of the same kind as a blocked one also blocks the pool, even if a grant has
-            # used up its tenant's quota since.
+            # In FIRST_FORMAT, a request with the same demand and options as a blocked one (`_kind`) also blocks the
+            # pool, even if a grant has used up its tenant's quota since.
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        # In FIRST_FORMAT, even a request that cannot be granted calls `_find_room`, because that call can fix a head's
-        # start time (`_start_ms`).
+        # In FIRST_FORMAT, `_find_room` runs even for a request that cannot be granted. The call may compute and cache a
+        # blocked request's start time (`_start_ms`), which affects later grants.
         if (self._hopeful if self.has_teams else self._fitting) >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
@@ -228,8 +230,8 @@ class Decision:
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
         self._blocked_count += 1
-        # Narrowing costs more than a turn. It rarely drops a request while a spare amount merely shrinks, so then it
-        # runs at most every eighth time.
+        # `_narrow` costs more than examining one request. If this request merely reduced the resources left for
+        # backfill, `_narrow` would rarely drop anything. It then runs at most for every eighth blocked request.
         return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
     def _fits(self, request: Request) -> bool:
@@ -253,7 +255,7 @@ class Decision:
         return self.free(line, resource) - blocked.wanted.get(resource, 0)
 
     def _find_room(self, request: Request, lines: list[Line]) -> dict[str, str] | None:
-        """The machines for a request that fits, by pool. None if it would delay a head."""
+        """The machines for a request that fits, by pool. None if granting it would delay a blocked request."""
         chosen: dict[str, str] = {}
         ends_ms = self.now_ms + request.max_run_ms + grace_ms(request, self.requests.pools)
         for line in lines:
@@ -262,7 +264,8 @@ class Decision:
             if line.pool.machines:
                 machines = line.machines
                 fitting = machines.free.enough(wanted, machines.large_enough(wanted, request.avoid))
-                usable = fitting & ~blocked.kept  # Machines that a head waits for are used only if no other one fits.
+                # Machines that a blocked request waits for are used only if no other one fits.
+                usable = fitting & ~blocked.kept
                 if not usable and may_backfill:
                     for head, kept in blocked.heads:
                         if kept & fitting and ends_ms <= self._start_ms(head):
@@ -278,10 +281,10 @@ class Decision:
         return dict(sorted(chosen.items()))
 
     def _start_ms(self, head: Request) -> Milliseconds:
-        """The latest time at which a head fits if no others are granted.
+        """The latest time at which the blocked request `head` fits, if no other request is granted.
 
         The time is computed once per decision, from the state at which the head was blocked. In FIRST_FORMAT it is
-        computed at the first turn that needs it.
+        computed when a later request first needs it.
         """
         if head.id not in self._starts_ms:
             start_ms = self.now_ms
@@ -299,7 +302,7 @@ class Decision:
         return self._starts_ms[head.id]
 
     def _grant(self, request: Request, number: int) -> None:
-        # The start times of the heads are fixed now, before this grant changes what is free.
+        # The start times of the blocked requests are computed and cached now, before this grant changes what is free.
         for line in self.lines if self.has_teams else ():
             for head, _ in self._blocked[line.name].heads if line.pool.backfill else ():
                 self._start_ms(head)
@@ -314,7 +317,10 @@ class Decision:
         self._hopeful &= ~stopped
 
     def _block(self, request: Request, line: Line) -> bool:
-        """Block a pool or its machines for a request. Returns True if that merely reduces a spare amount."""
+        """Block a pool or its machines for a request.
+
+        Returns True if that only reduces what later requests may use, and leaves some of it.
+        """
         wanted, blocked = request.demand[line.name], self._blocked[line.name]
         if line.pool.machines:
             if kept := line.machines.large_enough(wanted, request.avoid) & ~blocked.kept:
@@ -340,10 +346,10 @@ class Decision:
         weight = request.weight + pool.classes.get(request.klass, 0)
         return demand, request.max_run_ms, weight, pool.staleness_weight * request.staleness_ms, *request.avoid
 
-    # The requests that need no turn.
+    # Skipping requests that cannot change the outcome.
 
     def _narrow(self) -> None:
-        """Drop the open requests that can neither be granted nor block anything new.
+        """Drop from `_open` the requests that can neither be granted nor block anything new.
 
         Neither can become possible again later in the decision.
         """
@@ -365,8 +371,8 @@ class Decision:
                 for resource, ladder in line.wants.items():
                     if hopeful & ladder.all and self._spare(line, resource) > 0:
                         needed |= mine & ladder.all
-            # In FIRST_FORMAT, a request that another pool stops still needs its turn if it could be the first to fix
-            # the start time of a head in this pool.
+            # In FIRST_FORMAT, a request that another pool stops must still be examined if that could compute and cache
+            # the start time of a blocked request in this pool (`_start_ms`).
             asking = mine & self._fitting & self.requests.in_several & self.requests.by_run.all
             if not self.has_teams and line.pool.backfill and asking and hopeful & line.order.all:
                 for head, kept in blocked.heads:
@@ -392,9 +398,9 @@ class Decision:
         return line.within(spare, fitting) | (self._short(heads[0][0], fitting) if heads else 0)
 
     def _short(self, head: Request, among: Bits) -> Bits:
-        """The requests that must end before a head starts.
+        """The requests in `among` whose run limit ends them before the blocked request `head` starts.
 
-        In FIRST_FORMAT this must not fix the head's start time, so a start that is not fixed yet counts as late enough.
+        In FIRST_FORMAT this call must not compute and cache that start time. An uncached one counts as late enough.
         """
         if not among & self.requests.by_run.all:
             return 0
@@ -404,7 +410,7 @@ class Decision:
     # Reasons.
 
     def reason(self, request: Request, *, with_figures: bool = True) -> Reason:
-        """Why a request waits. Without `with_figures`, a request behind another one does not report what it lacks."""
+        """Why a request waits. Without `with_figures`, the reason BEHIND omits the resource that is short."""
         if request.id in self.granted:
             return Reason(FITS, {})
         number = self.requests.number_of[request.id]
@@ -431,7 +437,7 @@ class Decision:
         return Reason(HEAD, self._shortage(request))
 
     def _first_heads(self, name: str) -> dict[int, Request]:
-        """For each request number, the first head that blocks this pool, or a machine that the request could get."""
+        """For each request number, the first request that blocks this pool, or a machine that the request could get."""
         if name not in self._heads_of:
             line, found = self.requests.lines[name], self._heads_of.setdefault(name, {})
             rest = line.order.all
@@ -511,7 +517,7 @@ def choose_grants(
 ) -> list[Request]:
     """The requests to grant, with their machines, sorted by weight and age.
 
-    Heads that keep their turn from now on (rule 7) are added to `keepers`.
+    Blocked requests that go ahead of the fair-share order from now on (rule 7) are added to `keepers`.
     """
     requests.advance(now_ms)
     if requests.settled_by_teams_rules != (store_format >= TEAMS_FORMAT):

@@ -34,7 +34,7 @@ LAGGING_EXAMINED_PER_STEP = 1024
 HISTORY_EVENTS_PER_STEP = 512
 HISTORY_BYTES_PER_STEP = 256 * 1024
 PROGRESS_PER_TICK = 256
-# A step delivers about this much at most. An event counts once for each watcher that receives it.
+# One call of `step` delivers about this many bytes at most. An event counts once for each watcher that receives it.
 BYTES_PER_STEP = 4 * 1024 * 1024
 
 
@@ -240,7 +240,8 @@ class WatchHub:
             return False
         if self._ready or self.dirty:
             return True
-        # Checking only the first watchers is enough. `tick` also calls `step`, which moves blocked watchers to the end.
+        # Only the first lagging watchers are checked. The others are not starved: `tick` also calls `step`, which moves
+        # blocked watchers to the end.
         return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
 
     def step(self) -> None:
@@ -398,7 +399,8 @@ class WatchHub:
         continued = bool(own) and revision_of(own[0].events[0].record) == watcher.unfinished_revision
         batches = own
         if watcher.unfinished_revision and not continued and within != watcher.unfinished_revision:
-            # The last batch announced more events of its revision, but the watcher filters them out.
+            # The last batch announced more events of its revision, but none of them is for this watcher. An empty batch
+            # tells the client that the revision is complete.
             batches = [Batch((), more=False, with_prev=False, revision=watcher.unfinished_revision), *own]
             watcher.unfinished_revision = 0
         if own:

@@ -1,8 +1,8 @@
 """Server-side waits: a WAIT request is answered once its condition holds, so clients need not poll.
 
-Requests with the same condition share it, because each rank of a large job asks for the addresses of all ranks. The
-condition keeps the newest record of each of its keys. If it holds at some revision, its waits are answered with the
-records of that revision, even if the next one changes them again.
+Requests with the same condition share it, because in a large distributed job every process waits for the addresses of
+all processes. The condition keeps the newest record of each of its keys. If it holds at some revision, its waits are
+answered with the records of that revision, even if the next one changes them again.
 """
 
 import heapq
@@ -228,7 +228,7 @@ class Waits:
 
     def _answer_satisfied(self, touched: dict[Condition, None], revision: Revision) -> None:
         for condition in touched:
-            # Its waits may have ended between two steps of a large entry.
+            # The condition's waits may have ended while a large entry was being applied.
             if not condition.is_satisfied or not condition.waits:
                 continue
             answer = condition.answer(revision)

@@ -19,9 +19,10 @@ _Range = tuple[bytes, bytes | None]
 
 
 class WatchedRange:
-    """One range with its watchers and the queue of events for the live ones.
+    """One range with its watchers, and the queue of events for the watchers that are not lagging.
 
-    `base`: the number of events that have been cleared from the queue, which is the cursor of its first event.
+    A watcher's cursor counts the events of this range. `base` is the number of events already cleared from the queue,
+    and so the cursor of the first queued event.
     """
 
     __slots__ = ("base", "batches", "dirty", "end", "events", "live", "prev_wanted", "size_bytes", "start", "watchers")

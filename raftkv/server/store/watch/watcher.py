@@ -98,7 +98,7 @@ class Watcher:
     position: bytes | None = None
     cursor: int = 0
     first_revision: Revision = 0  # earlier events are not delivered
-    unfinished_revision: Revision = 0  # The revision of which the last batch announced more events, or 0.
+    unfinished_revision: Revision = 0  # The revision whose events were only partly delivered so far, or 0.
     queued: bool = False
     idle_since_ms: Milliseconds = 0
 
