@@ -62,7 +62,7 @@ async def find_second_cluster(
             return (
                 f"{SECOND_CLUSTER} at {', '.join(found)}. Only one may serve: choose the one with the data that you "
                 "want, stop the members of the others, and move their data directories aside. Restart the chosen one "
-                "if it does not serve, then start the others: they join it (docs/repairs.md)"
+                "if it does not serve, then start the others: they join it (docs/troubleshooting.md)"
             )
         is_serving = True
         on_none_found()

@@ -5,7 +5,7 @@
 | /livez, /readyz, /health, /version | health checks and versions (health_checks.py) |
 | /metrics | Prometheus text |
 | /status | a JSON object |
-| /members | a JSON list; POST of a JSON object changes the membership (see docs/operations.md), on the leader |
+| /members | a JSON list; POST of a JSON object to the leader changes the membership (docs/reference/operations.md) |
 | / | the console for browsers, the status as an HTML page for others |
 | /console/..., /api/v1/... | the files of the console and its JSON routes (server/console) |
 | /v3/... | the JSON gateway of the etcd API |
