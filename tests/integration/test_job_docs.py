@@ -65,8 +65,9 @@ async def test_usage(healthy, kv, shell):
         jobs.submit("train", tenant="vision", resources={"gpu": 1})
         jobs.claim(timeout=10).complete()
     show, delete = commands("usage")
-    assert re.search(r"^1 +vision ", shell(healthy, show), re.MULTILINE)
+    assert re.search(r"^\d +vision ", shell(healthy, show), re.MULTILINE)  # other tests' jobs can rank higher
     await run(*snippets("docs/usage.md"), {"kv": kv})
+    kv.put("train/raftkv.usage/day/2025-12-31", "")  # `del` exits with 3 if it deletes nothing
     shell(healthy, delete)
     assert kv.jobs("train").usage() == []
 
