@@ -124,6 +124,12 @@ INTERNAL = {
 # The types of the library.
 
 
+def mention_attributes(self):
+    """raftkv checks that the code of torch's classes mentions the attributes that it uses."""
+    agent = self._worker_group, self._shutdown_timeout, self._exit_barrier_timeout, self._in_exit_barrier
+    return agent, self.subprocess_handlers
+
+
 class StandInModule(types.ModuleType):
     """A module of torch: every name in it is a class that can be called with anything."""
 
@@ -139,7 +145,9 @@ class StandInModule(types.ModuleType):
         }
         if name == "SimpleElasticAgent":  # raftkv wraps methods of the class
             hooked = ("run", "_invoke_run", "_rendezvous", "_exit_barrier", "_restart_workers")
-            members |= dict.fromkeys(hooked, lambda self: None)
+            members |= dict.fromkeys((*hooked, "_start_workers", "_stop_workers", "_shutdown"), mention_attributes)
+        if name == "SubprocessContext":
+            members["_close"] = mention_attributes
         setattr(self, name, type(name, (), members))
         return getattr(self, name)
 
