@@ -828,7 +828,7 @@ def toml(name, default):
 
 def documented_defaults():
     """From the rows of docs that begin with the name of a setting and end with its default and its meaning."""
-    pages = "".join(path.read_text() for path in sorted((PROJECT / "docs").rglob("*.md")))
+    pages = "".join(path.read_text() for path in sorted((PROJECT / "docs").rglob("configuration.md")))
     rows = re.findall(r"^\| `([a-z0-9_]+)` \|(?:.*\|)? (`[^`|]*`|–) \| [^|]+ \|$", pages, re.MULTILINE)
     return {name: default.strip("`–") for name, default in rows}
 

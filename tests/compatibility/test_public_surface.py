@@ -47,6 +47,9 @@ CORRECTED = {
     r'requests / pool\("p"\)\.(create|set)\(': (
         "the older commands replace all quotas when one is set; the client still sends them to older members"
     ),
+    r"served / keys / celery/beat/leader/\*w is gone": (
+        "one lock made all applications share one beat; a leader holds it as a reader, which still excludes older beats"
+    ),
     r"settings / limits\.pool_requests_max is '20000'": "1,500 requests were too few for a cluster of several teams",
 }
 """Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work
