@@ -58,7 +58,7 @@ PAYLOAD_LISTED: Final = 120
 # seconds.
 FOLLOWED_BYTES: Final = 64 * 1024
 ACTIONS: Final = ("cancel", "retry", "release")
-RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # This explains the page's button.
+RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # "Run again" is a button of the job's page.
 
 
 async def list_queues(call: RouteCall) -> Json:

@@ -13,10 +13,10 @@ from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
-"""Headroom for RESERVED writes, which finish work or take locks.
+"""Headroom for RESERVED writes, such as the result of a job, or the key of a lock.
 
-They may exceed the quota of the store or of a role by this percentage. This percentage of `leases_max` is kept for
-them.
+They may exceed the quota of the store or of a role by this percentage. The same percentage of `leases_max` is also
+kept free for them.
 """
 
 

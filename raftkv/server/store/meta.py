@@ -23,7 +23,8 @@ CLUSTER_KEY: Final = b"cluster"
 class StoredState:
     """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
 
-    format: int = FIRST_FORMAT  # A copy of the format in the cluster record. Older versions read it from here.
+    # The store's format. The cluster record decides it; this copy exists because older versions read it from here.
+    format: int = FIRST_FORMAT
     applied_index: Index = 0
     applied_term: Term = 0
     revision: Revision = 1

@@ -18,8 +18,8 @@ from raftkv.server.store.pools.schedule import Decision, Reason
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
-# Up to this row of a queue listing, a request that waits behind another one also reports which resource is short, with
-# the wanted and the free amount. Later rows omit these figures.
+# A listing of a pool's queue can say how much of a resource a waiting request wants, and how much is free. For requests
+# that wait behind another one, only the first FIGURES_ROWS_MAX rows have these figures.
 FIGURES_ROWS_MAX: Final = 500
 SHARES_BEFORE_MAX: Final = 5
 STEP_ROWS = 1000
