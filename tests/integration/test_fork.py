@@ -57,7 +57,6 @@ def elected(kv, stack):
 def joined(kv, stack):
     group = kv.group("fork-group", ttl=TTL_S)
     group.join("parent")
-    stack.callback(only_here(group.leave))
     return group
 
 

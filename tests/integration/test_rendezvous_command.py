@@ -5,13 +5,14 @@ told.
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
 import raftkv
 from raftkv.client.recipes.rendezvous.torchrun.older import TorchrunRecord
 from raftkv.errors import LockLost
-from raftkv.torch.meeting import meet
+from raftkv.torch.meeting import meet, report_alive
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .in_process import raftkv_
@@ -34,13 +35,21 @@ def command(healthy):
 
 
 @pytest.fixture
-def rank(healthy):
+def ranks_clients():
+    """The clients of the ranks. Closing it ends the ranks."""
+    with ExitStack() as clients:
+        yield clients
+
+
+@pytest.fixture
+def rank(healthy, ranks_clients):
     """Starts a rank of an init method, in a thread."""
 
     def run(run_id, number, world_size):
-        with raftkv.Client(healthy.endpoints) as kv:
-            name = meet(kv, run_id, 0, number, world_size, ttl_s=TTL_S, timeout_s=60)
-            kv.rendezvous(name, 0, ttl=60).set(f"rank{number}", "here")
+        kv = ranks_clients.enter_context(raftkv.Client(healthy.endpoints))
+        name = meet(kv, run_id, 0, number, world_size, ttl_s=TTL_S, timeout_s=60)
+        kv.rendezvous(name, 0, ttl=60).set(f"rank{number}", "here")
+        report_alive(kv, name, 0, number, 60)
 
     with ThreadPoolExecutor(4) as pool:
         yield lambda *place: pool.submit(run, *place)
@@ -50,7 +59,7 @@ def states(document):
     return {one["rank"]: one["state"] for one in document[0]["participants"]}
 
 
-def test_ranks_that_meet(command, rank):
+def test_ranks_that_meet(command, rank, ranks_clients):
     """Two of three ranks wait. After they were closed, all three start again, and meet."""
     waiting = [rank("ranks", number, 3) for number in (0, 2)]
     wait_until(
@@ -68,10 +77,13 @@ def test_ranks_that_meet(command, rank):
             one.result(60)
     for one in [rank("ranks", number, 3) for number in range(3)]:
         one.result(60)
+    present = dict.fromkeys(range(3), "present")
+    wait_until(lambda: states(command("show", "ranks", "-o", "json")) == present, "three ranks that run")
     (run,) = command("show", "ranks", "-o", "json")
     assert run["state"] == "running"
-    assert states([run]) == dict.fromkeys(range(3), "present")
     assert all("(pid " in one["name"] for one in run["participants"])
+    ranks_clients.close()
+    wait_until(lambda: command("show", "ranks", "-o", "json")[0]["state"] == "gone", "the ended ranks to be gone")
 
 
 def test_a_store(command, kv):
