@@ -57,9 +57,11 @@ def test_a_child_that_is_forked_in_an_outage_has_the_values_of_its_parent(health
 
 
 FORKS_IN_AN_OUTAGE = """
-import os, time, raftkv
+import os, sys, time, raftkv
 config = raftkv.Client().follow("inherited/")
-print("has read", len(config), flush=True)
+len(config)
+assert "logging" in sys.modules, "a fork while the thread imports it would hang the child"
+print("has read", flush=True)
 while config.is_current:
     time.sleep(0.05)
 if os.fork():
