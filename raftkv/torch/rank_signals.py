@@ -1,6 +1,6 @@
 """Has torchrun send a stop signal to a rank alone if the rank handles it, and to its children only afterwards.
 
-torch signals the rank's whole process group. That ends the workers of a DataLoader, whose death raises an error in the
+torch signals the rank's whole process group. That ends the workers of a DataLoader, whose exit raises an error in the
 middle of the checkpoint that the rank saves. And torch waits only for the rank itself, although a shell ends at once
 while the script that it has started is still saving. So the whole group is awaited, for as long as torch waits.
 """

@@ -6,8 +6,8 @@ dependency with `yield`. If the thread were the owner, the next request would in
 `concurrent.futures` runs each call as a work item, which is on the thread's stack. The pools of anyio and trio run each
 call in a new copy of a context, so a context variable lasts for one call there, and for the life of any other thread.
 
-The holds of all owners are listed here, so that an owner is told when it waits for itself, as a repeated notebook cell
-does. That is a warning and not an error, because another thread or task may release the first hold.
+The holds of all owners are listed here, so that an owner that waits for its own hold, as a repeated notebook cell does,
+gets a warning. That is not an error, because another thread or task may release the first hold.
 """
 
 import os

@@ -70,7 +70,7 @@ class AnswerBudget:
         """Count a large answer against the budget until the holder's client has read it."""
         self._held_bytes += size_bytes
         unread_bytes, since_s = self._holders.get(holder, (0, 0.0))
-        # The client has read all earlier answers, so its stall time starts anew.
+        # The client has read all earlier answers, so its stall timer is reset.
         if not unread_bytes or holder.unread_bytes <= size_bytes:
             unread_bytes, since_s = 0, asyncio.get_running_loop().time()
         self._holders[holder] = unread_bytes + size_bytes, since_s

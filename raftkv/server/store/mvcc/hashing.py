@@ -40,7 +40,7 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# Keys are read this many at a time. That many job records fill about PIECE_BYTES, so few keys are read in vain.
+# The number of keys in one read. So many job records fill about PIECE_BYTES, so few keys are read but left unused.
 PIECE_KEYS_READ: Final = 96
 # To hash keys at a past revision, the later events are searched for deletes. These two limits bound that search.
 # Reading this much takes tens of milliseconds.
