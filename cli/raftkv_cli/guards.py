@@ -21,13 +21,16 @@ def parse_guard(text: str) -> tuple[bytes, int]:
 
 GUARD = Option(
     "--guard",
-    "write only if KEY still exists and was created at REVISION: the key and fencing token of a lock",
+    "write only if KEY still exists and was created at REVISION: the key and fencing token of a lock; can be repeated",
     "KEY:REVISION",
     convert=parse_guard,
+    repeats=True,
 )
 
 
 def writer(call: Call) -> Union["Client", "Guarded"]:
-    """Returns the client, or with --guard an object whose writes check the guard."""
-    guard = call.options.get(GUARD.name)
-    return call.client if guard is None else call.client.guarded(*guard)
+    """Returns the client, or with --guard an object whose writes check all guards."""
+    guarded: Client | Guarded = call.client
+    for key, revision in call.options.get(GUARD.name, ()):
+        guarded = guarded.guarded(key, revision)
+    return guarded

@@ -66,3 +66,15 @@ def test_the_quotas_of_one_tenant_are_merged(cli, cluster):
     quotas = ("--quota", "ann:gpu=1", "--quota", "ann:cpu=2", "--quota", "bob:gpu=3")
     assert cli("pool", "create", "p", "gpu=8,cpu=8", *quotas).code == 0
     assert cluster.kv.pool("p").info().settings["quotas"] == {"ann": {"gpu": 1, "cpu": 2}, "bob": {"gpu": 3}}
+
+
+@pytest.mark.parametrize("write", ["put key new", "del key"])
+def test_all_guards_have_to_hold(cli, cluster, write):
+    kv = cluster.kv
+    first, second = (f"--guard={name}:{kv.put(name, '').revision}" for name in ("first", "second"))
+    kv.put("key", "old")
+    for guards in (("--guard=lost:1", first), (first, "--guard=lost:1")):
+        assert cli(*write.split(), *guards).code == 1
+    assert kv.get("key") == b"old"
+    assert cli(*write.split(), first, second).code == 0
+    assert kv.get("key") != b"old"
