@@ -62,7 +62,7 @@ def _are_threads_green() -> bool:
 def _running_loop(is_shared: bool) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
     if is_shared and fork.generation() in _green_loops:
         return _green_loops[fork.generation()]
-    fork.warn_of_thread()
+    fork.before_thread()
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="raftkv-background", daemon=True)
     if is_shared:

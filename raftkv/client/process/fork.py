@@ -66,18 +66,21 @@ def register(inherited: Inherited) -> None:
     _registered.add(inherited)
 
 
-def warn_of_thread() -> None:
-    """Call this before starting a thread that keeps running. Warns once if uWSGI will fork beside it without the GIL.
+def before_thread() -> None:
+    """Call this before starting a thread that keeps running, because the program may fork beside it.
 
-    A worker that is forked while the thread runs waits for the GIL for ever, before any Python code could notice it.
+    Warns once if uWSGI will fork without the GIL. A worker that is forked while the thread runs then waits for the GIL
+    for ever, before any Python code could notice it.
     """
+    # The thread must not be the first to import `logging` when it reports an outage: a child that is forked in the
+    # middle of that import would wait for the module's lock for ever.
+    import logging
+
     global _has_warned
     uwsgi: Any = sys.modules.get("uwsgi")
     is_in_master = hasattr(uwsgi, "masterpid") and uwsgi.masterpid() == getpid()
     if is_in_master and not _has_warned and "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
         _has_warned = True
-        import logging
-
         logging.getLogger("raftkv.client").warning(
             "raftkv starts a thread in the master of uWSGI, for `follow`, a lease or background work. Workers that are "
             "forked beside it can hang for good: start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"

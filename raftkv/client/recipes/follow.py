@@ -9,7 +9,6 @@ after raftkv.testing has moved its client. The two public classes differ in how 
 
 import sys
 from contextlib import suppress
-from importlib import import_module
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -120,8 +119,6 @@ class _Copy:
         # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
         # in the middle of an import by another thread would leave the child with half of a module.
         await self._kv.watch(prefix=self._prefix).__aexit__(None, None, None)
-        # For the same reason, the thread must not be the first to import `logging` when it reports an outage.
-        import_module("logging")
         self.task = start(self._kv, self._follow(outage), "raftkv-follow")
 
     def _can_be_inherited_by(self, child: "_Copy") -> bool:

@@ -22,7 +22,7 @@ from typing import (
     cast,
 )
 
-from raftkv.client.process.fork import inherited_error, warn_of_thread
+from raftkv.client.process.fork import before_thread, inherited_error
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio import tracing
@@ -163,7 +163,7 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
         def target() -> None:
             return run(coroutine) if context is None else context.run(run, coroutine)
 
-        warn_of_thread()
+        before_thread()
         threading.Thread(target=target, name=name, daemon=True).start()
         return None
     import asyncio
