@@ -1,11 +1,13 @@
 """Finds the queues of a cluster by scanning the names of keys, because the store has no list of queues.
 
-The scan skips the large tables of queues and of Celery, so it does not take longer with each job or result.
+The scan skips the large tables of queues and of Celery, so it does not take longer with each job or result. The console
+reads keys from its member's store, and skips the same tables with `behind_large_table`.
 """
 
 import re
 from contextlib import aclosing
-from typing import Any, AsyncIterator, Callable, Final, Sequence
+from itertools import islice
+from typing import Any, AsyncIterator, Awaitable, Callable, Final, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import after, read
@@ -15,6 +17,8 @@ from raftkv.errors import PermissionDenied
 from raftkv.wire.commands import prefix_range_end
 
 PAGE_KEYS: Final = 500
+NAMES_TRIED_MAX: Final = 32
+"""At most this many prefixes of a key are tried as a queue name, because a key can have thousands of slashes."""
 
 _ALL_KEYS: Final = b"\0", b"\0"
 # The tables that can have a key for each job, item or day, by the shape of these keys (queue.py, jobs/storage/).
@@ -76,6 +80,13 @@ async def readable_ranges(kv: ClientOperations) -> Sequence[tuple[bytes, bytes]]
 async def _pages(
     kv: ClientOperations, start: bytes, end: bytes, skip: Callable[[bytes], bytes]
 ) -> AsyncIterator[Sequence[KeyValue]]:
+    async def has_key(key: bytes) -> bool:
+        try:
+            (found,) = await read(kv, Get(key))
+        except PermissionDenied:
+            return False
+        return bool(found.kvs)
+
     start = start or b"\0"
     while end == b"\0" or start < end:
         keys = await kv.range(start, end, limit=PAGE_KEYS, keys_only=True, counted=False)
@@ -83,21 +94,16 @@ async def _pages(
         if not keys.more:
             break
         first, last = keys.kvs[0], keys.kvs[-1]
-        start = skip(last.key) or await _behind_large_table(kv, first.key, last.key) or after(last)
+        start = skip(last.key) or await behind_large_table(first.key, last.key, has_key) or after(last)
 
 
-async def _behind_large_table(kv: ClientOperations, first: bytes, last: bytes) -> bytes:
+async def behind_large_table(first: bytes, last: bytes, has_key: Callable[[bytes], Awaitable[bool]]) -> bytes:
     """If one large table has filled the page from `first` to `last`, return the key after that table, else b""."""
     if (match := _CELERY_TABLE.search(last)) and first.startswith(last[: match.end()]):
         return prefix_range_end(last[: match.end()])
-    for match in _LARGE_TABLE.finditer(last):
+    for match in islice(_LARGE_TABLE.finditer(last), NAMES_TRIED_MAX):
         queue, table = last[: match.start()], last[: match.end()]
-        if first.startswith(table):
-            try:
-                (counter,) = await read(kv, Get(queue + b"/n"))
-            except PermissionDenied:
-                continue
-            # Other data can have keys of the same shape. Only a prefix with a counter is taken for a queue.
-            if counter.kvs:
-                return prefix_range_end(table)
+        # Other data can have keys of the same shape. Only a prefix with a counter is taken for a queue.
+        if first.startswith(table) and await has_key(queue + b"/n"):
+            return prefix_range_end(table)
     return b""

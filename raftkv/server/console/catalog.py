@@ -13,11 +13,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import AsyncIterator, Callable, Final, Iterator, NamedTuple, TypeAlias
 
+from raftkv.client.recipes.queue_search import NAMES_TRIED_MAX, behind_large_table
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, RaftKVError
 from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.server.api.local import LocalApi
-from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
@@ -34,8 +34,6 @@ KEYS_PER_STEP: Final = 1_000
 # The scan of a lease starts with only this many keys. That is enough to see whether they belong to a queue's finished
 # jobs, which can be numerous and are skipped.
 FIRST_KEYS: Final = 8
-NAMES_TRIED_MAX: Final = 32
-"""At most this many prefixes of a key are tried as a queue name, because a key can have thousands of slashes."""
 
 # This matches the last path segment of a lock holder's or waiter's key: the lease id, a random number, and a suffix
 # such as -r for a reader (client/recipes/base/key_queue.py). In a double barrier, the suffix is the number of
@@ -47,11 +45,6 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # Each queue has the keys NAME/bell (which wakes its workers) and NAME/n. If NAME/bell exists, the worker keys below
 # NAME are not taken for locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-# This matches the key prefixes ("tables") under which a queue can have one key per job or item (client/recipes/queue.py
-# and jobs/storage/keys.py).
-_LARGE_TABLE: Final = re.compile(
-    rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.|/raftkv\.(?:awaited|failed)/"
-)
 # The key of a worker or of a drained machine (jobs/worker/). Its queue may never have had a job.
 _MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.drained/")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
@@ -198,7 +191,6 @@ class Catalog:
         """
         found: list[bytes] = []
         seen = 0
-        tables: set[bytes] = set()
         for lease_id in list(self._api.view.leases):
             name, start, count = b"%x" % lease_id, b"\0", FIRST_KEYS
             while start and (lease := self._api.view.leases.get(lease_id)) is not None:
@@ -207,7 +199,7 @@ class Catalog:
                 found += named
                 start = keys[-1] + b"\0" if len(keys) == count else b""
                 if start and not named:
-                    start = await self._behind_large_table(keys[0], start, tables)
+                    start = await self._behind_large_table(keys[0], start)
                 count = min(2 * count, KEYS_PER_STEP)
                 seen += 1 + len(keys)
                 if seen >= KEYS_PER_STEP:
@@ -218,30 +210,21 @@ class Catalog:
     async def _find_queues(self) -> None:
         """Scan all keys for queues. The scan of leases is not enough, because a queue without workers has no lease."""
         start: bytes | None = b"\0"
-        tables: set[bytes] = set()
         while start is not None:
             keys, following = await self._api.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS) or _MACHINE_KEY.search(key):
                     self._add(key)
-            start = following and await self._behind_large_table(start, following, tables)
+            start = following and await self._behind_large_table(start, following)
             await asyncio.sleep(0)
 
-    async def _behind_large_table(self, start: bytes, following: bytes, tables: set[bytes]) -> bytes:
-        """The key at which the search continues after a page.
+    async def _behind_large_table(self, start: bytes, following: bytes) -> bytes:
+        """The key at which the search continues after the page from `start` up to `following`.
 
-        A table is a key prefix under which a queue has one key per job. If one table has filled the page, its remaining
-        keys are skipped, so that the search does not slow down with the number of jobs. Otherwise the search continues
-        at `following`. `tables` has the tables found so far.
+        A queue has one key per job below some prefixes ("tables"). If one table has filled the page, its remaining keys
+        are skipped, so that the search does not slow down with the number of jobs.
         """
-        for found in islice(_LARGE_TABLE.finditer(following), NAMES_TRIED_MAX):
-            queue, table = following[: found.start()], following[: found.end()]
-            if not start.startswith(table):
-                continue
-            if table in tables or all([await self._api.view.has_key(queue + last) for last in _QUEUE_KEYS]):
-                tables.add(table)
-                return prefix_range_end(table)
-        return following
+        return await behind_large_table(start, following, self._api.view.has_key) or following
 
     async def _follow(self) -> None:
         """Watch all keys and update the names, until the console is no longer in use. Raises RaftKVError."""

@@ -53,6 +53,14 @@ async def test_the_search_for_queues_skips_their_jobs():
     assert view.pages <= 2 * 2 * 4 + 2, "two for each large table"
 
 
+async def test_the_search_for_queues_skips_the_results_of_celery():
+    results = {b"celery/r/celery-task-meta-%d" % number: 0 for number in range(500)}
+    found, view, _ = catalog_of(results | queue_keys(b"z", 0))
+    await found._find_queues()
+    assert [queue.name for queue in found.queues(None)] == [b"z"]
+    assert view.pages <= 3
+
+
 async def test_a_queue_that_has_had_no_job_is_found_by_its_machines():
     found, _, _ = catalog_of(queue_keys(b"a", 1) | {b"b/v/wa1": 0xA1, b"c/d/raftkv.drained/gpu-1": 0})
     await found._find_all()
@@ -102,5 +110,5 @@ async def test_only_the_first_prefixes_of_a_deep_key_are_tried_as_queues():
         assert found._subject_of(deep + b"/z") == ""
     assert names.call_count == catalog.NAMES_TRIED_MAX
     with mock.patch.object(view, "has_key", wraps=view.has_key) as reads:
-        assert await found._behind_large_table(deep, deep + b"/z", set()) == deep + b"/z"
-    assert reads.call_count <= 2 * catalog.NAMES_TRIED_MAX
+        assert await found._behind_large_table(deep, deep + b"/z") == deep + b"/z"
+    assert reads.call_count <= catalog.NAMES_TRIED_MAX
