@@ -131,8 +131,12 @@ class PeerRegistry:
 
     @property
     def _is_restored(self) -> bool:
-        """Whether this cluster began with a restore or a recovery. Both raise the revision to REVISION_STEP or more."""
-        return self._storage.store.revision >= REVISION_STEP
+        """Whether this cluster began with a restore or a recovery.
+
+        Both raise the revision to REVISION_STEP or more, except a restore that keeps the revision of etcd. Only the
+        restored member knows of that one.
+        """
+        return self._membership.is_restored or self._storage.store.revision >= REVISION_STEP
 
     def sync_links(self, peers: PeerTransport) -> None:
         """Keep links to all known members, and close those to former ones."""

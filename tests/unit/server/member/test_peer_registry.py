@@ -70,25 +70,27 @@ def test_only_a_member_that_knows_a_leader_advises_to_delete_data() -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "revision", "is_removed", "is_older"),
+    ("version", "revision", "is_restored", "is_removed", "is_older"),
     [
-        ("", 5, False, True),
-        ("0.3.0", 5, False, False),  # it has run in this cluster, and nothing says where its directory comes from
-        ("", 1_000_000_005, False, False),  # this cluster was restored
-        ("", 5, True, False),
+        ("", 5, False, False, True),
+        ("0.3.0", 5, False, False, False),  # it has run in this cluster, and its directory may come from anywhere
+        ("", 1_000_000_005, False, False, False),  # this member has joined a restored cluster
+        ("", 5, True, False, False),  # this member was restored from etcd
+        ("", 5, False, True, False),
     ],
 )
-def test_who_has_older_data(version, revision, is_removed, is_older):
+def test_who_has_older_data(version, revision, is_restored, is_removed, is_older):
     """n3 has come with the data of another cluster, and has ended since."""
     members = [{"id": 3, "name": "n3", "peer_address": "a:3", "version": version}]
     store = SimpleNamespace(cluster_id=7, revision=revision, members=lambda: members, is_removed=lambda _: is_removed)
     registry = object.__new__(PeerRegistry)
-    registry._storage, registry._membership = SimpleNamespace(store=store), SimpleNamespace(peers=dict, name="n1")
+    registry._storage = SimpleNamespace(store=store)
+    registry._membership = SimpleNamespace(peers=dict, name="n1", is_restored=is_restored)
     registry._raft, registry._older = SimpleNamespace(leader=1), {}
     peers = SimpleNamespace(conflicts=Conflicts(lambda: 0.0), statistics=dict)
     told = registry.explain_foreign(replace(OWN, node_id=3, name="n3", cluster_id=8).hello())
     assert ("The older data is on n3" in told) == is_older
-    assert ("n1 began with a backup" in told) == (revision > 1_000_000_000)
+    assert ("n1 began with a backup" in told) == (is_restored or revision > 1_000_000_000)
     assert [error.partition(":")[0] for error in registry.conflicts(peers)] == ["older_data"] * is_older
     members[0]["version"] = "0.3.0"  # it was emptied on purpose, and has joined
     assert registry.conflicts(peers) == []
