@@ -174,7 +174,9 @@ class ClientProtocol:
             messages.extend(self._unpacker)  # keeps the messages before a malformed one
         except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError) as error:
             # TypeError: a map as the key of a map.
-            self.broken = ProtocolError(f"the data received is not raftkv's protocol: {error or type(error).__name__}")
+            self.broken = ProtocolError(
+                f"the data received is not raftkv's protocol: {str(error) or type(error).__name__}"
+            )
         return messages
 
     def refuse(self, message: Any) -> None:

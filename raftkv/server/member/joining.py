@@ -164,7 +164,7 @@ async def join(
         try:
             answer = await _ask(address, config, command)
         except _NO_ANSWER as error:
-            reason = f"{address} does not answer: {error or type(error).__name__}"
+            reason = f"{address} does not answer: {str(error) or type(error).__name__}"
             # Keep reporting one member's refusal: it is more informative than another member's silence.
             is_news = refused_by in ("", address)
         else:
@@ -333,7 +333,7 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
                 if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
-            raise ProtocolError(f"not a raftkv client port: {error or type(error).__name__}") from error
+            raise ProtocolError(f"not a raftkv client port: {str(error) or type(error).__name__}") from error
     raise EOFError("the connection was closed: this may be a peer port, or a client port with TLS")
 
 

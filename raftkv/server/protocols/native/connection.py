@@ -174,7 +174,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._address = ""
         self._audited: dict[int, audit.OnAnswer] = {}  # The key is the `id()` of a command in flight.
         self._counted_user: str | None = None  # The user whose connection limit this connection counts against.
-        self._register = self._is_logging_in = False
+        self._register = False  # Whether the next writes may register their session. The client's ACK sets this.
+        self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
         # False while the client does not read; None once the connection is lost.
@@ -275,7 +276,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._refuse_connection(error)
             return b""
         except UNREADABLE as error:
-            self._refuse_connection(ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}"))
+            self._refuse_connection(
+                ProtocolError(f"not a frame of this protocol: {str(error) or type(error).__name__}")
+            )
             return b""
         if part.end < len(part.data):
             return data[part.end - size_bytes :]
@@ -338,7 +341,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             return too_large
         except ProtocolError:
             pass
-        return ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}")
+        return ProtocolError(f"not a frame of this protocol: {str(error) or type(error).__name__}")
 
     def _wait(self, data: bytes | bytearray) -> None:
         """Keep these requests for `_continue`, which `_update_reading` schedules once `_is_full` is false."""
@@ -551,7 +554,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._is_logging_in = True
 
         def done(found: Caller | RaftKVError) -> None:
-            self._register = self._is_logging_in = False
+            self._is_logging_in = False
             if isinstance(found, RaftKVError):
                 self._answer_now(request_id, failure(found))
                 return
