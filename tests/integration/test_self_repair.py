@@ -12,6 +12,7 @@ from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
 
@@ -46,6 +47,22 @@ def fill(cluster: Cluster) -> None:
     cluster.wait_applied_equal()
     for node in cluster.nodes:
         node.wait_compacted()
+
+
+def test_doctor_remembers_a_store_that_cannot_be_checked(make_cluster):
+    (node,) = make_cluster(size=1).start().nodes
+
+    def diagnosis_after_restart(harm=lambda: None):
+        node.terminate()
+        harm()
+        node.start()
+        node.wait_ready()
+        return run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
+
+    assert b"cannot be checked" not in diagnosis_after_restart()
+    sums = store_of(node).with_name("store.lmdb-sums")
+    assert b"cannot be checked" in diagnosis_after_restart(lambda: damage(sums, 0))
+    assert b"cannot be checked" in diagnosis_after_restart()
 
 
 @pytest.mark.parametrize("how", ["stopped", "killed"])

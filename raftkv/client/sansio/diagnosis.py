@@ -510,7 +510,7 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
     if damage := row.get("damage_found"):
         text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
         repair = (
-            "it repairs itself; check the disk and the memory of its machine, "
+            "it repairs what it can; check the disk and the memory of its machine, "
             "then delete `damaged` in its data directory"
         )
         found.append(Finding(NOTICE, row["name"], text, repair))

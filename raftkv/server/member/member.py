@@ -34,6 +34,7 @@ from raftkv.server.replica.replica import Replica
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.system_proposals import BootstrapRecord
 from raftkv.server.storage.backups import Backups
+from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.defrag import Defragmentation
 from raftkv.server.storage.directory_watch import NO_STORE, DirectoryWatch
@@ -161,6 +162,8 @@ class Member:
                 can_redo=partial(can_redo, files),
             )
             on_error.callback(self.storage.store.close)
+            if self.storage.was_unchecked:
+                note(directory.path, "its store cannot be checked and is served as it is, so replace this member")
             store, initial = self.storage.store, membership.initial_configuration()
             directory.check_parts(membership, files.replay.identity, store.cluster_id)
             wal, recovered, saved = open_state(

@@ -101,7 +101,9 @@ class StoreDriver:
         self.snapshots_made = self.snapshots_installed = self.snapshots_damaged = 0
         self.watches = WatchHub(limits)
         opened_file = store_file.with_name(STAND_IN_NAME) if put_aside else store_file
-        self.store = self._open(self._open_keyspace(opened_file, can_redo))
+        keyspace = self._open_keyspace(opened_file, can_redo)
+        self.was_unchecked = keyspace.was_unchecked  # True if the store's checksums were unusable at this start.
+        self.store = self._open(keyspace)
         self.scrub = Scrub(lambda: self.store.keyspace, loop=loop, on_damage=lambda error: self.on_failed(error))
         self._schedule_compaction()
         self._incoming = IncomingSnapshot(snapshots_path, self.store.applied_index, thread=self.snapshot_thread)

@@ -105,6 +105,7 @@ class LmdbKeyspace:
         self._closed = False
         self.may_be_changed = False
         self._sums: PageSums | None = None
+        self.was_unchecked = False  # True if the store was opened although its checksums were unusable.
         self._trees: Trees = {}  # LMDB's B-trees by name, as the read transaction sees them.
         self._disk_reads = 0  # The reading thread's count of major page faults when it last verified checksums.
         self._file = -1  # A descriptor of the store's file, used to read its modification time.
@@ -156,6 +157,7 @@ class LmdbKeyspace:
                 remove_sums(path)  # The store is new, so any existing checksums belong to a store that was lost.
                 self._sums = PageSums(path)
             self._sums.on_commit()
+            self.was_unchecked = self._sums.was_unchecked
             self._trees = self._sums.trees
             self._file = self._sums.file
             self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)

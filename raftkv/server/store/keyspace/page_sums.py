@@ -90,6 +90,8 @@ class PageSums:
         """
         self._flips_back = flips_back
         self.repaired_pages = 0
+        self.was_unchecked = False
+        """Whether the file had checksums that did not apply to it, so that its pages were trusted as they were."""
         self._path = path
         self._lock = Lock()  # This lock guards the checksum file.
         self._saved_path: str | None = path + SUMS_SUFFIX
@@ -217,9 +219,9 @@ class PageSums:
         if self._load() and self._flips_back:
             metas = self._with_bits_flipped_back(metas)
         if not self._sums or self._is_unknown(metas):
-            had_sums = os.path.exists(self._path + SUMS_SUFFIX)
+            self.was_unchecked = os.path.exists(self._path + SUMS_SUFFIX)
             self._begin(metas)
-            if had_sums:
+            if self.was_unchecked:
                 log.warning(_UNCHECKED, self._path)
             return
         repaired = self._repaired_pages()
