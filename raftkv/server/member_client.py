@@ -1,6 +1,7 @@
-"""An engine that runs the asyncio client's methods inside a member, on behalf of one user.
+"""A back end (engine) for the asyncio client that runs its methods inside a member, on behalf of one user.
 
-With it, the console and the job upkeep use the client's recipes unchanged, and all access rules apply.
+So the web console and the background maintenance of job queues can use the client's recipes unchanged. All access rules
+still apply.
 """
 
 import asyncio
@@ -50,7 +51,7 @@ class MemberEngine:
     """
 
     def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
-        # The user name is for the history of jobs. Nothing logs in with it.
+        # The user name is passed only so that a job's history can record who acted. No login takes place.
         login = (caller.user, "") if caller.user else None
         self.options: Final = Options(timeout_s=TIMEOUT_S, session=False, login=login)
         self._api = api
@@ -104,7 +105,10 @@ class MemberEngine:
         }
 
     def _lease_without_leader(self, command: Command) -> Answer:
-        """Answer LEASE_TTL locally. Without a leader, a lease keeps at least the remaining time in the log."""
+        """Answer LEASE_TTL locally, because there is no leader to ask.
+
+        The answer has the remaining time that the log last recorded. The lease will last at least that long.
+        """
         self._api.service.access.check(command, *self._caller)
         lease = self._api.view.leases.get(command[2])
         if lease is None:

@@ -59,9 +59,10 @@ TICK_MS = 25
 class Member:
     """The parts of a member, connected to each other. They are public: server, status and metrics use them.
 
-    Three futures tell the server to stop this member. `removed`: it was removed from the cluster. `rejected`: it has no
-    data and was about to found a cluster that already exists, so it can join instead. `second_cluster`: another cluster
-    with the same name runs; the result is the message.
+    Three futures tell the server to stop this member:
+    - `removed` is set when the member was removed from the cluster.
+    - `rejected` is set when it has no data and was about to bootstrap a cluster that exists. It can join instead.
+    - `second_cluster` is set when another cluster with the same name is running. Its result is the error message.
     """
 
     def __init__(
@@ -109,13 +110,16 @@ class Member:
         self.peer_registry.sync_links(self.peers)
         if self.founding is not None:
             self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
-            self._check_founding()  # There may be no other founder to wait for.
+            self._check_founding()  # This may be the only initial member, which need not wait.
         elif self.membership.is_restored and self._is_only_voter():
             self.replica_loop.may_elect = False
             self._cluster_search = self._loop.create_task(self._search_second_cluster())
 
     def stop_cluster_search(self) -> None:
-        """Stop probing other addresses for a cluster, which a waiting founder and a restored member do."""
+        """Stop probing other addresses for an existing cluster.
+
+        A member runs that search while it waits to bootstrap a cluster, and after a restore.
+        """
         if self._cluster_search is not None:
             self._cluster_search.cancel()
 
@@ -140,7 +144,7 @@ class Member:
 
     @property
     def founding(self) -> FoundingWait | None:
-        """None unless this member waits for the others before it founds a cluster."""
+        """The state of this member's wait for the other initial members before bootstrap; None if it is not waiting."""
         return self.peer_registry.founding
 
     # Construction.
@@ -321,7 +325,10 @@ class Member:
         self.peer_registry.founding = self.replica_loop.founding = founding
 
     def _check_founding(self) -> None:
-        """End the wait for the other founders once their answers allow it. If the cluster exists, join it instead."""
+        """Stop waiting to bootstrap once the other initial members' answers allow it.
+
+        If they report that the cluster already exists, join it instead.
+        """
         if not self.storage.store.cluster_id:
             self.peer_registry.check_refusals(self.peers)
         if self.founding is None or self.rejected.done() or self.replica_loop.failed.done():
@@ -336,10 +343,10 @@ class Member:
             self._set_founding(None)
 
     def _on_refused(self, refused: Refused) -> None:
-        """The cluster refuses this member, because it knows another incarnation of it, or none.
+        """Handle the cluster's refusal of this member: stop, or join again as a new member.
 
-        A member without data can safely join as a new one: it has acknowledged nothing, and none of its votes was
-        accepted.
+        The cluster either does not know this member, or knows it with another data directory (incarnation). A member
+        without data can safely join as a new one: it has acknowledged nothing, and none of its votes was accepted.
         """
         if self._has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
             self.replica_loop.fail(ClusterMismatch(refused.message))
@@ -348,13 +355,16 @@ class Member:
             self.rejected.set_result(None)
 
     def _store_version(self) -> object:
-        """The store's identity for DirectoryWatch. A snapshot or a defragmentation replaces both file and object."""
+        """The current store object, by which DirectoryWatch recognizes that the member has replaced its own store file.
+
+        Installing a snapshot or defragmenting replaces both the file and the object. Meanwhile the result is None.
+        """
         if self.raft.lacks_store:
             return NO_STORE
         return None if self.storage.is_replacing or self.defragmentation.is_running else self.storage.store
 
     def _check_files(self) -> None:
-        """Raises DiskFailure."""
+        """Raise DiskFailure if the member's files were deleted, moved or replaced."""
         self.directory_watch.check_others()
         self.journal.check_files_if_idle()
 
@@ -370,8 +380,8 @@ class Member:
         if not self._is_whole and is_ready():
             self._is_whole = True
             self.storage.snapshot_thread.submit(on_whole, path)
-        # The leader's snapshot needs disk space. A damaged store may be given up for it, because the leader has the
-        # data.
+        # The disk has no room for the leader's snapshot. A damaged store may be discarded to make room, because the
+        # snapshot replaces its data.
         if self.storage.lacks_room_for_snapshot:
             self.storage.snapshot_thread.submit(self.storage.put_damaged_store_aside)
         is_full = isinstance(self.service.write_block, NoSpace) and self._is_whole

@@ -22,7 +22,11 @@ from raftkv.server.transport.peers import PeerTransport
 
 
 class PeerRegistry:
-    """`on_refused` is called when a majority refuses this member, `on_removed` when it was removed from the cluster."""
+    """Tracks the peers' addresses and decides which peers may connect.
+
+    `on_refused` is called when a majority refuses this member. `on_removed` is called when this member was removed from
+    the cluster.
+    """
 
     def __init__(
         self,
@@ -76,16 +80,16 @@ class PeerRegistry:
         if store.is_removed(node_id):
             if hello.cluster_id:
                 return Refused(REMOVED, f"member {hello.name!r} {WORDS[REMOVED]}")
-            # REMOVED would stop the peer permanently. Without a cluster id, it may instead belong to the cluster from
-            # which this one was recovered.
+            # A peer that sends no cluster id may still be a valid member of the cluster from which this one was
+            # recovered. So it does not get the code REMOVED, which would stop it permanently.
             message = f"{not_a_member}, and does not know its cluster id yet"
         elif node_id in known or (hello.cluster_id and cluster_id):
             name = known[node_id][0] if node_id in known else hello.name
             # Prefer the incarnation from the replicated member list: it is known even if the peer never connected here.
             expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
             if expected is None:
-                # While this member waits to bootstrap, it has counted no vote of the peer. So the peer's incarnation
-                # may still change, for example if it first started without its volume.
+                # Before bootstrap, this member has counted no vote of the peer. So it is safe to accept a new data
+                # directory (incarnation) of the peer, for example if the peer first started without its volume.
                 may_change = self.founding is not None
                 expected = self._incarnations.first_seen(node_id, name, hello.incarnation, may_change=may_change)
             if hello.incarnation == expected:
@@ -102,28 +106,29 @@ class PeerRegistry:
     def _repair_of_replaced(self, name: str) -> str:
         """The advice for a member whose disk was replaced.
 
-        Only a leader proves that a majority has the data. Without one, any data directory may hold the last copy.
+        Deleting its data is advised only while there is a leader, which proves that a majority has the data. Without a
+        leader, any data directory may hold the last copy.
         """
         if self._raft.leader != NO_NODE:
             return f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
         return f"{self._membership.name} knows no leader, so keep all data directories, and run `raftkv doctor`"
 
     def explain_foreign(self, hello: Hello) -> str:
-        """What to add to the refusal of a member of another cluster with the same name."""
+        """Extra text for the error that refuses a peer whose cluster has the same name as this one but another id."""
         if not self._has_older_data(hello):
             is_restored = self._is_restored
             return f". The cluster of {self._membership.name} began with a backup or a recovery" if is_restored else ""
         if hello.node_id in self.known_members():
-            # The peer exits when it is refused. Remember it, so that the warning stays.
+            # The peer exits when it is refused. Remember it, so that the status keeps showing the warning.
             self._older[hello.node_id] = hello
         return f". {_older_data([hello])}"
 
     def _has_older_data(self, foreign: Hello) -> bool:
-        """Whether the peer has the data of an older cluster.
+        """Whether a peer from another cluster has data that is older than this cluster.
 
-        The peer connects here, so its cluster has a member at this address. That cluster is older if this one was
-        bootstrapped empty and without the peer. If the peer has ever run in this cluster, its data directory was
-        swapped later, and it is unknown which data is older.
+        The peer connects to this address, so its cluster once had a member here. If this cluster was bootstrapped empty
+        and without the peer, it took over the address later, and the peer's cluster is the older one. But if the peer
+        has ever run in this cluster, its data directory was swapped afterwards, and it is unknown which data is older.
         """
         store = self._storage.store
         has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
@@ -133,8 +138,8 @@ class PeerRegistry:
     def _is_restored(self) -> bool:
         """Whether this cluster began with a restore or a recovery.
 
-        Both raise the revision to REVISION_STEP or more, except a restore that keeps the revision of etcd. Only the
-        restored member knows of that one.
+        Both raise the revision to at least REVISION_STEP, so every member can tell from its store. The exception is a
+        restore that keeps etcd's revision: only the restored member itself has a record of it.
         """
         return self._membership.is_restored or self._storage.store.revision >= REVISION_STEP
 
@@ -170,7 +175,10 @@ class PeerRegistry:
         return {node_id: address for address, node_id in by_address.items()}
 
     def conflicts(self, peers: PeerTransport) -> list[str]:
-        """Errors for the status: a second cluster, members that run twice, and missing connections without a leader."""
+        """The errors that this member's status shows about its peers.
+
+        They report a second cluster, members that run twice and, while there is no leader, peers that are unreachable.
+        """
         found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
         store = self._storage.store
         recent = {hello.node_id: hello for hello in peers.conflicts.foreign_members()}
@@ -189,16 +197,17 @@ class PeerRegistry:
         return found
 
     def is_outnumbered(self, peers: PeerTransport) -> bool:
-        """Whether so many members of another cluster connect here that this cluster is probably the unintended one."""
+        """Whether this cluster was probably started by mistake, judging by how many members of another one connect."""
         foreign = len(peers.conflicts.foreign_members())
         return foreign > max(1, len(self._raft.configuration.voters))
 
     def check_refusals(self, peers: PeerTransport) -> None:
         """Stop this member if a majority refuses it, for example because its disk was replaced.
 
-        One peer is enough if it reports that this member was removed, because it has applied the removal. One peer is
-        also enough if this member is about to found a cluster that exists. Otherwise, after a majority has lost its
-        disks, the empty members would found an empty cluster and refuse the last member with the data.
+        In two cases, one peer's refusal is enough:
+        - The peer reports that this member was removed. That is final, because the peer has applied the removal.
+        - This member is about to bootstrap a cluster that the peer says exists. Without this rule, a majority that has
+          lost its disks would bootstrap an empty cluster and refuse the last member that has the data.
         """
         refusals = _refusals(peers)
         founded = [refused for refused in refusals if refused.code == FOUNDED]

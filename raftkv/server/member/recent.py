@@ -73,7 +73,7 @@ class RecentSamples:
 
 
 class _Latencies:
-    """The latencies that a histogram has counted since the last call."""
+    """Computes the p99 of the latencies that a histogram has recorded between two calls of `take_p99_ms`."""
 
     def __init__(self, histogram: Histogram) -> None:
         self._histogram = histogram
@@ -129,7 +129,7 @@ class RevisionTimes:
         return list(zip(self._revisions[::step], self._times[::step], strict=True))
 
     def add_older(self, rows: Sequence[tuple[Revision, float]]) -> None:
-        """Add the times of another member for revisions that precede this member's own records."""
+        """Add (revision, time) rows received from another member, but only those older than this member's own rows."""
         older = [row for row in rows if not self._revisions or row[0] < self._revisions[0]]
         self._revisions[:0] = [revision for revision, _ in older]
         self._times[:0] = [when for _, when in older]

@@ -26,8 +26,8 @@ from raftkv.server.wal.wal import Wal
 
 log = logging.getLogger("raftkv")
 
-# The configuration of a member that has neither its store nor a configuration entry. It can vote, but cannot count
-# votes.
+# A member uses this empty configuration if it has lost its store and its log has no configuration. It can still vote,
+# but cannot win an election, because it does not know the voters.
 UNKNOWN: Final = Configuration(frozenset())
 
 _NO_OTHER_LOG: Final = (
@@ -47,11 +47,11 @@ def open_state(
     may_repair: bool,
     store_damage: str = "",
 ) -> tuple[Wal, Recovered, SavedState]:
-    """The open log, what it holds, and the state from which the consensus core starts.
+    """Open the log. Returns the log, its contents, and the state from which the consensus core starts.
 
-    `initial` is used until the log has a configuration. With `store_damage`, `store` is an empty one that stands in for
-    a damaged one. Raises Corruption if the data is damaged and the member cannot or may not repair it, NoSpace,
-    DiskFailure.
+    `initial` is used until the log has a configuration. If `store_damage` is set, the real store is damaged and `store`
+    is an empty placeholder. Raises Corruption if the data is damaged and the member cannot or may not repair it. Also
+    raises NoSpace and DiskFailure.
     """
     if not files.damage:
         recovered = contents(files)
@@ -68,8 +68,8 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    # Use the store's applied index, as `damage.remains` did above. The start index of the repaired log could give a
-    # different answer.
+    # `loses_nothing` must give the same result here as it did inside `damage.remains` above. So it gets the store's
+    # applied index again, not the start index of the repaired log.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
     if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
@@ -110,9 +110,9 @@ def _open_log(
     try:
         if recovered.damage is None and not recovered.configuration and configuration.voters:
             wal.keep_configuration(configuration)
-        # If entries may be lost, the damaged log stays until the core has something to save. That happens only after
-        # another member has won a pre-vote without this one. If nothing is lost, the new log is written now, because
-        # the last log record that was read may not be durable.
+        # If the repair may lose entries, the damaged log stays on disk until the Raft core first writes to the log. The
+        # core does that only after another member has won a pre-vote without this member's vote. If the repair loses
+        # nothing, the new log is written now, because the last record read from the old one may not be durable.
         if recovered.damage is not None and not may_lose_entries:
             wal.sync()
     except Exception:
@@ -122,7 +122,10 @@ def _open_log(
 
 
 def _is_only_voter(identity: Identity, before_log: Configuration, recovered: Recovered) -> bool:
-    """Whether the latest configuration has no other voter. Learners do not count: only a leader sends data."""
+    """Whether this member is the only voter in the latest configuration.
+
+    Learners do not count, because they cannot become leader, and only a leader can send this member missing data.
+    """
     changes = [entry for entry in recovered.entries if entry.kind == ENTRY_CONFIGURATION]
     latest = decode_configuration(changes[-1].data) if changes else before_log
     return latest.voters | latest.voters_outgoing == {identity.node_id}

@@ -12,7 +12,7 @@ class Scrape:
     """The metrics of one scrape. A metric with `labels` takes a mapping from label values to values, not one value."""
 
     def __init__(self, aliases: Mapping[str, str]) -> None:
-        """`aliases`: the second name of each metric that appears under two."""
+        """`aliases` maps a metric's name to a second name under which it is also exported."""
         self._aliases = aliases
         self.families: list[Metric] = []
 

@@ -1,7 +1,7 @@
-"""The gauges of job queues, Celery's queues and pools. Only the leader exports them, to avoid duplicates.
+"""The gauges of job queues, Celery's queues and resource pools. Only the leader exports them, to avoid duplicates.
 
-Queues are stored as keys, and a scrape cannot wait for reads. So a scrape shows the figures of the last read and starts
-the next read.
+Measuring a queue means reading its keys from the store, and a scrape cannot wait for that. So each scrape shows the
+previous measurement and starts the next one in the background.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _importing: Final = threading.Lock()
 
 
 class _Reading(Generic[T]):
-    """The figures of one kind of queues, as this member has last read them. `module` has the code that reads them."""
+    """The latest measurements of either the job queues or Celery's queues. `module` names the code that reads them."""
 
     module: str
 
@@ -108,8 +108,8 @@ class _CeleryReading(_Reading["CeleryQueue"]):
     module = "raftkv.client.recipes.celery_queues"
 
     async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
-        # The search can miss an idle prefix, where only the keys of exchange bindings are left. So prefixes found
-        # earlier are kept, and their queues report 0.
+        # The search can miss the key prefix of an idle Celery app, because only its exchange bindings are still stored.
+        # So prefixes found earlier are kept, and their queues report 0.
         return list({*await code.find_celery_prefixes(kv), *(queue.prefix for queue in self.figures)})
 
     async def _busiest(self, code: Any, kv: Any) -> Sequence["CeleryQueue"]:
@@ -182,7 +182,7 @@ def _next_time(began: float, now: float, seconds: float, durations: int) -> floa
 
 
 def add_pools(scrape: Scrape, lines: Sequence[Line], *, shows_names: bool) -> None:
-    """Add the figures of the pools with the most requests, from the scheduler's index."""
+    """Add the gauges of the pools with the most requests. Each `Line` indexes one pool's queue and grants."""
     busiest = sorted(lines, key=lambda line: (-line.granted - line.order.all.bit_count(), line.name))[:POOLS_MAX]
     busiest.sort(key=lambda line: line.name)
     capacity, used, requests, tenant_used, tenant_waiting = (Counter[tuple[str, ...]]() for _ in range(5))

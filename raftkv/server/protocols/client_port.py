@@ -85,8 +85,9 @@ class ClientPort:
     ) -> None:
         """`budget` counts the bytes of incomplete requests on all connections of the member."""
         self.connections_accepted = 0
-        self.connections_refused = 0  # They exceeded client_connections_max, or memory was short.
-        # Their protocol was unknown, or their first bytes did not arrive before the deadline.
+        # This counts connections refused because of client_connections_max or a memory shortage.
+        self.connections_refused = 0
+        # This counts connections with an unknown protocol, or whose first bytes did not arrive before the deadline.
         self.connections_unrecognized = 0
         self.first_bytes_deadline_ms = first_bytes_deadline_ms
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
@@ -176,7 +177,7 @@ class ClientPort:
         for transport in self._transports:
             transport.abort()
         self._transports.clear()
-        await asyncio.sleep(0)  # asyncio calls connection_lost of each
+        await asyncio.sleep(0)  # This lets asyncio call `connection_lost` for each aborted transport.
 
     @property
     def connections_open(self) -> int:
@@ -187,8 +188,8 @@ class ClientPort:
     def admit(self, transport: asyncio.Transport) -> bool:
         """Register a new connection. Returns False when the limit is reached, or memory is short."""
         self.connections_accepted += 1
-        # The port is not told when a connection that it handed over closes, so it removes closed ones from time to
-        # time.
+        # The port is not notified when a connection closes after its protocol handler took over. So the port
+        # periodically removes closed connections from its set.
         if len(self._transports) >= min(self._sweep_at, self._limits.client_connections_max):
             self._sweep()
         if len(self._transports) >= self._limits.client_connections_max or self.shortage() is not None:

@@ -44,13 +44,13 @@ class ListTurn:
 
 
 class AnswerBudget:
-    """One budget for the large answers of all connections of a member. It promises:
+    """One memory budget for the large answers of all connections of a member.
 
-    - While it is used up, reads with large answers wait (replica/reads.py), and small reads go on.
-    - Range responses of several pages (lists) are built one at a time, so that none waits for another's memory. They
-      leave a quarter of the budget to shorter answers. A list that can never fit is refused, and a long one also when
-      the whole member is short of memory.
-    - A client that reads less than a MiB in ten seconds is disconnected if others wait for its memory.
+    - While the budget is used up, reads with large answers wait (replica/reads.py). Small reads continue.
+    - Range responses of several pages ("lists") are built one at a time, so that half-built lists cannot block each
+      other by holding memory. A list may use three quarters of the budget; the rest is for shorter answers.
+    - A list that can never fit is refused. A long list is also refused while the whole member is short of memory.
+    - A client that reads less than a MiB in ten seconds is disconnected if other reads are waiting for memory.
     """
 
     def __init__(self, bytes_max: int = GIB) -> None:
@@ -98,7 +98,7 @@ class AnswerBudget:
     def _count(self, now_s: float) -> None:
         """Recount the unread bytes, and disconnect stalled clients.
 
-        This runs only while a read waits for room, because there may be thousands of holders.
+        It may have to visit thousands of connections, so it runs only while a read waits for memory.
         """
         self._held_bytes = 0
         for holder, (before_bytes, since_s) in list(self._holders.items()):

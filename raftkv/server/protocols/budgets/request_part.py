@@ -1,7 +1,7 @@
-"""A native request that has arrived in part.
+"""Buffers a request of the native protocol that has only partly arrived.
 
-Its bytes are kept as they came until it is complete. Decoded, an item of one byte can take 64 bytes of memory, and the
-client may not even have logged in.
+The bytes are not decoded until the request is complete. A one-byte msgpack item can take 64 bytes of memory once
+decoded, so decoding early would let a client tie up much memory without even logging in.
 """
 
 from typing import Final

@@ -29,7 +29,7 @@ class RequestTurns:
         return self._used_s >= self.slice_s
 
     def use(self, began_s: float) -> None:
-        """Count the time since `began_s` (perf_counter)."""
+        """Charge the time since `began_s`, a `perf_counter` value, to the time slice of this loop iteration."""
         if not self._used_s and not self._waiting:
             asyncio.get_running_loop().call_soon(self._next)
         self._used_s += perf_counter() - began_s

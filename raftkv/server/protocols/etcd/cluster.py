@@ -59,7 +59,10 @@ def is_learner(row: Mapping[str, Any]) -> bool:
 
 
 def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -> list[rpc.Member]:
-    """The members, sorted by id. One that has not started yet has no version, and is shown without a name."""
+    """The members, sorted by id.
+
+    A member without a recorded software version has never started. As in etcd, it is shown without a name.
+    """
     return [
         rpc.Member(
             ID=row["id"],
@@ -73,7 +76,7 @@ def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -
 
 
 async def member_add(server: EtcdServer, call: RpcCall, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
-    """Add a member by its peer URL. It gets its name when it starts there."""
+    """Add a member by its peer URL. The member has no name until a process starts at that URL and joins."""
     address = _address(request.peerURLs)
     new_member = builders.new_member("", address, learner=request.isLearner)
     authorize_audited(server, builders.change_members({"add": [new_member]}), call.caller)

@@ -67,7 +67,7 @@ class _Pending:
     deadline_ms: Milliseconds
     caller: Caller
     long_range: LongRange | None = None  # the pages received so far
-    turn: ListTurn | None = None  # The right to build an answer of several pages.
+    turn: ListTurn | None = None  # This is held like a lock while a response of several pages is built.
 
 
 class CommandBatcher:
@@ -262,9 +262,9 @@ class CommandBatcher:
     # Long ranges.
 
     def _start_page(self, tag: int, call: _Pending, command: Command, answer: Answer) -> bool:
-        """Encode the page in later iterations of the event loop, then read the next.
+        """Encode one page of a range in later iterations of the event loop, then read the next page.
 
-        Returns False if this short page is the whole range.
+        Returns False and does nothing if the page is the whole range and is short enough to encode at once.
         """
         try:
             following = next_page(command, answer)

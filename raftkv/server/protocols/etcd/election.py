@@ -91,8 +91,8 @@ async def observe(
         except WatchInterrupted as interrupted:
             if isinstance(interrupted.error, ShuttingDown | PermissionDenied):
                 raise RpcError(*recipe_status(interrupted.error)) from None
-            # `retry_until_known` raises if there is no leader for too long. Values that were compacted meanwhile are
-            # skipped.
+            # The loop reads the elected leader again. That read raises an error if the cluster has no Raft leader for
+            # too long. Values that were compacted in the meantime are never sent.
             await asyncio.sleep(RETRY_INTERVAL_S)
 
 

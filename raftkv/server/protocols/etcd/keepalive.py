@@ -76,7 +76,7 @@ class KeepAliveStream:
         self.send_responses()
 
     def send_responses(self) -> None:
-        """Send the responses up to the first request that has none yet."""
+        """Send the ready responses in request order. Stop at the first request that is still unanswered."""
         while self._requests and (response := self._requests[0].response) is not None and not self._has_ended:
             if not self._call.takes_messages:
                 return
@@ -128,7 +128,7 @@ class KeepAliveBatcher:
 
 @dataclass(slots=True)
 class _Batch:
-    """One request to the leader, and its ResponseSink."""
+    """Several keep-alives, sent to the leader as one request. This object also receives the answer."""
 
     api: LocalApi
     requests: Sequence[_Request]

@@ -124,7 +124,8 @@ async def wait_until_first(
             except WatchInterrupted as interrupted:
                 if isinstance(interrupted.error, ShuttingDown):
                     raise interrupted.error from None
-                # This member has no leader or is behind. `retry_until_known` raises if that lasts too long.
+                # The watch was interrupted because this member has no leader or is behind. The loop tries again; its
+                # `retry_until_known` raises an error if the problem lasts too long.
                 await asyncio.sleep(RETRY_INTERVAL_S)
     except BaseException as error:
         leaving = leave_in_background(server, entry)
@@ -138,7 +139,10 @@ async def wait_until_first(
 async def _wait_for_end(
     server: EtcdServer, caller: Caller, ahead: bytes, entry: QueueEntry, revision: Revision, lost: Status
 ) -> None:
-    """Wait until the entry ahead or the own entry is deleted, at any time after `revision`."""
+    """Wait until the queue entry `ahead` is deleted after `revision`.
+
+    Raises RpcError with `lost` if the caller's own `entry` is deleted.
+    """
     async with EventWaiter(server.api, caller) as waiter:
         waiter.watch(ahead, b"", revision + 1, NO_PUT)
         waiter.watch(entry.key, b"", revision + 1, NO_PUT)
@@ -175,12 +179,11 @@ async def _leave(server: EtcdServer, entry: QueueEntry) -> None:
 
 
 async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: int) -> None:
-    """Delete the entry of this lease, at whatever revision it was created.
+    """Delete the queue entry of this lease, at whatever revision it was created.
 
-    No other client has an entry with this lease.
-
-    The delete runs with the user's permissions, because the user may not have been allowed to create the key. It works
-    even if the user's login has become invalid.
+    That is safe because no other client has an entry with this lease. The delete runs with the user's permissions, not
+    the member's. Otherwise a user who was not allowed to create the key could have it deleted. The delete works even if
+    the user's login has become invalid.
     """
     user = caller if caller.user is None else Caller(caller.user, NEVER_OUTDATED)
     await retry_until_known(server, builders.delete(recipes.key_of(name, lease)), user)

@@ -99,7 +99,7 @@ async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) ->
         raise RpcError(*UNKNOWN_ACTION)
     elif kind == rpc.NONE:
         await barrier(server, call.timeout_ms)
-    elif kind not in ALARM_KINDS:  # such a number crashes etcd
+    elif kind not in ALARM_KINDS:  # etcd itself crashes on an unknown alarm type.
         raise RpcError(*UNKNOWN_ALARM)
     else:
         _, revision, alarms = await server.api.execute(command, call.caller, call.timeout_ms)
@@ -173,7 +173,7 @@ async def snapshot(
     Reading pauses while the client does not read.
     """
     authorize_audited(server, [BACKUP_OPEN], call.caller)
-    # The barrier waits for the end of an election, during which BACKUP_OPEN would be refused.
+    # BACKUP_OPEN is refused during an election. The read barrier waits until any election is over.
     await barrier(server, call.timeout_ms)
     _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)
     stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)

@@ -42,9 +42,9 @@ def _refusal(request_type: Any) -> RaftKVError:
 
 
 def _table(descriptor: Any) -> dict[int, Any]:
-    """The contents of a message's fields, by field number.
+    """Map the field numbers of a message type to what the fields contain.
 
-    A message field has its descriptor, and a numeric field has _NOTHING. Bytes and text fields are left out.
+    A nested message maps to its descriptor, and a numeric field to _NOTHING. Bytes and text fields are left out.
     """
     table = _tables.get(descriptor.full_name)
     if table is None:

@@ -1,8 +1,8 @@
 """Counters of the calls of the etcd API, read by a scrape of /metrics (server/metrics/metrics.py).
 
-The protocol handlers increment them directly. Calls are counted as in etcd: the first message counts as well, and
-`handled` has the status that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a
-response.
+The protocol handlers increment them directly. Calls are counted as in etcd. `received` includes the first request
+message of a call. `handled` counts calls by the status that the client received. A call that ended before any response
+counts as CANCELED or DEADLINE_EXCEEDED.
 """
 
 from dataclasses import dataclass, field
@@ -30,7 +30,7 @@ class CallCounts:
     """Counters of all methods of a member, for all protocols together."""
 
     def __init__(self, kinds: Mapping[str, str]) -> None:
-        self.kinds = kinds  # The type of each method by its path, as gRPC's metrics name it.
+        self.kinds = kinds  # This maps each method's path to its `grpc_type` label, such as "unary".
         self.methods = {path: MethodCounts() for path in kinds}
         self.received_bytes = 0  # The bytes read from the sockets of gRPC connections.
         self.sent_bytes = 0

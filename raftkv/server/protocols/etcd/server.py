@@ -29,7 +29,10 @@ START_S_MAX: Final = 5.0
 
 
 class EtcdServer:
-    """What etcd's API adds to the LocalApi: headers, statuses, tokens and counts of calls."""
+    """The state that all handlers of etcd's API share.
+
+    It wraps the member's LocalApi, and adds response headers, gRPC statuses, token checks and call counters.
+    """
 
     def __init__(
         self, api: LocalApi, calls: CallCounts | None = None, answer_budget: AnswerBudget | None = None

@@ -1,7 +1,7 @@
 """All methods of the etcd API, by their path in gRPC and by their path in the JSON gateway.
 
-A Method is a single command and goes to a CommandBatcher; a Procedure is opened. The .proto files say which messages it
-has, and which side streams.
+A Method translates to a single command, which goes to a CommandBatcher. A Procedure is any other RPC; each of its calls
+gets its own handler. The .proto files define the message types of each RPC, and which side streams.
 """
 
 from functools import partial

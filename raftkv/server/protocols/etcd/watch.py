@@ -41,10 +41,10 @@ _EVENTS_TAG: Final = b"\x5a"  # The protobuf tag of WatchResponse.events: field 
 
 
 class Encoded(NamedTuple):
-    """An encoded batch of events.
+    """A batch of watch events, encoded as protobuf.
 
-    `responses` are complete except for the watch id. The encoded id is prepended to each, which protobuf allows.
-    `revisions` has the single events, for responses that must be split.
+    `responses` lack only the watch id. Each watch prepends its encoded id, since protobuf fields may come in any order.
+    `revisions` has the individually encoded events of each revision, for responses that must be split.
     """
 
     responses: list[bytes]
@@ -53,9 +53,10 @@ class Encoded(NamedTuple):
 
 
 def encode_batch(batch: Batch, server: EtcdServer) -> Encoded:
-    """The encoded batch, made at the first call.
+    """Encode the batch, or return its cached encoding.
 
-    A live batch is one response per revision; a batch from history is one response, with the current revision.
+    A batch of new (live) events becomes one response per revision. A batch read from history becomes a single response,
+    whose header has the current revision.
     """
     made: Encoded | None = batch.encoded.get(ENCODING)
     if made is None:
@@ -85,14 +86,17 @@ def _response(server: EtcdServer, revision: Revision, events: list[bytes]) -> by
 
 @dataclass(slots=True, eq=False)
 class _Watch:
-    """One watch. If it cannot start, `refusals` holds its responses until all earlier watches are answered."""
+    """One watch of a stream.
+
+    If it cannot start, its error responses wait in `refusals` until all earlier create requests are answered.
+    """
 
     tag: int
     request: rpc.WatchCreateRequest
     command: Command
     fragment: bool  # A copy of `request.fragment`, which would be slower to read for each event.
     watch_id: int = NO_WATCH
-    prefix: bytes = b""  # the encoded id
+    prefix: bytes = b""  # The encoded `watch_id` field, which is prepended to each response.
     # The fragments of one response, held back until its last fragment is ready.
     fragments: list[bytes] = field(default_factory=list)
     quiet: bool = True  # The watch has had no event since the last progress interval began.
@@ -116,7 +120,7 @@ class WatchStream:
         self._server = server
         self._call = call
         self._watching = server.api.service.watch_service
-        self._watches: dict[int, _Watch] = {}  # by tag
+        self._watches: dict[int, _Watch] = {}  # The key is `_Watch.tag`, an internal id that the client never sees.
         self._ids: dict[int, _Watch] = {}
         # These watches were ended by compaction. As in etcd, their ids stay in use until the client cancels them.
         self._compacted_ids: set[int] = set()
@@ -125,8 +129,8 @@ class WatchStream:
         self._next_id = 0
         self._waits_for_leader = False
         self._progress_requests = 0
-        # This is true while a progress request waits in the watch hub. Further requests are only counted until it is
-        # answered.
+        # This is true while the store's watch delivery has yet to answer a progress request of this stream. Further
+        # requests are only counted until then.
         self._progress_is_asked = False
         self._has_ended = False
         self._progress_timer: asyncio.TimerHandle | None = None
@@ -220,7 +224,7 @@ class WatchStream:
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         watch = self._watches.get(tag)
         if watch is None:
-            self._watching.close(watcher)  # the call is over
+            self._watching.close(watcher)  # The call ended while the watch was being created.
         elif self._opening[0] is not watch:
             self._watching.close(watcher)  # an earlier watch waits for a leader; this one must start after it
             self._wait_for_leader(watch)
@@ -254,7 +258,7 @@ class WatchStream:
             self._request_progress()
 
     def _wait_for_leader(self, watch: _Watch) -> None:
-        """Start the watch, and all later ones, when a leader answers."""
+        """Postpone the watch and all later ones until a linearizable read (BARRIER) shows that there is a leader."""
         watch.waits_for_leader = True
         if not self._waits_for_leader:
             self._waits_for_leader = True
@@ -350,7 +354,10 @@ class WatchStream:
             reply(prefix + response)
 
     def _collect(self, watch: _Watch, batch: Batch, made: Encoded) -> None:
-        """The slow path: revisions that arrive in parts, or must be sent in fragments."""
+        """Buffer events and send them by revision.
+
+        This slow path is for revisions that span several batches or must be sent in fragments.
+        """
         for revision, events in made.revisions:
             if watch.events and watch.revision != revision:
                 self._send_events(watch, batch.live)
@@ -383,7 +390,7 @@ class WatchStream:
         raise AssertionError("the hub is not asked for periodic progress: this stream has its own interval")
 
     def _request_progress(self) -> None:
-        """Respond when all earlier watches have started and are up to date.
+        """Answer the pending progress requests once all watches requested before them have started and caught up.
 
         A stream without watches gets no response.
         """
@@ -404,7 +411,7 @@ class WatchStream:
 
     def _set_progress_timer(self) -> None:
         interval_ms = self._server.api.limits.etcd_watch_progress_interval_ms
-        seconds = interval_ms / 1000 * (1 + random.random() / 10)  # spreads the streams over time
+        seconds = interval_ms / 1000 * (1 + random.random() / 10)  # The jitter keeps streams from firing together.
         self._progress_timer = asyncio.get_running_loop().call_later(seconds, self._send_progress)
 
     def _send_progress(self) -> None:

@@ -68,7 +68,7 @@ ONLY_BY_NAME: Final[Mapping[str, Check]] = {"non_learner": _non_learner}
 
 
 def single_check(path: str) -> Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]] | None:
-    """The page of a path like /readyz/NAME; None if there is no such check."""
+    """The HTTP handler for a path like /readyz/NAME; None if there is no such check."""
     _, kind, *names = path.split("/")
     known = {"livez": LIVENESS, "readyz": {**READINESS, **ONLY_BY_NAME}}.get(kind, {})
     if len(names) != 1 or names[0] not in known:

@@ -50,7 +50,7 @@ def received_by(request: web.BaseRequest) -> ReceivedBytes | None:
 
 
 def check_received(request: web.BaseRequest) -> None:
-    """Raises Overloaded if the body ended only because the rest of it was refused."""
+    """Raise Overloaded if the request body is cut short because the buffer budget had no room for the rest."""
     received = received_by(request)
     if received is not None and received.refusal is not None:
         raise received.refusal

@@ -142,7 +142,7 @@ class CommandCall:
     timeout_ms: Milliseconds
     is_gzip: bool
     caller: Caller | None = None  # It is None until the caller is authenticated.
-    # It is set only if the message is compressed or does not fill exactly one DATA frame.
+    # A reader is needed only if the message is compressed or does not fill exactly one DATA frame.
     reader: MessageReader | None = None
     request: Any = None  # The decoded request, while it waits for authentication.
     held_bytes: int = 0
@@ -154,7 +154,7 @@ class CommandCall:
 
 
 class ProcedureCall:
-    """An opened procedure: an RpcCall of server/protocols/etcd/handlers.py."""
+    """A running call of a Procedure. It implements RpcCall (server/protocols/etcd/handlers.py) for gRPC."""
 
     def __init__(
         self, connection: "GrpcConnection", stream: Stream, routed: RoutedRequest, caller: Caller, reader: MessageReader
@@ -488,8 +488,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if transport is None or transport.is_closing():
             return
         must_pause = self._is_full()
-        # Deferred frames are processed before the socket is read again. A connection at its limits (`_is_full`)
-        # schedules them only after it has sent enough responses.
+        # HTTP/2 frames that were deferred must be processed before the socket is read again. While the connection is at
+        # its limits (`_is_full`), they are not scheduled: it must first send enough responses.
         if self.http2.is_suspended:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -683,7 +683,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _read_messages(
         self, stream: Stream, call: CommandCall | ProcedureCall, reader: MessageReader, data: bytes
     ) -> list[bytes] | None:
-        """The messages that are complete after `data`; None when the call was refused because of it."""
+        """Feed `data` to the reader, and return the complete messages.
+
+        Returns None after failing the call, if the data is invalid or exceeds a limit.
+        """
         before_bytes = reader.waiting_bytes
         try:
             messages = reader.feed(data)
@@ -734,7 +737,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._send_part(stream)
 
     def _release_buffers(self, call: CommandCall | ProcedureCall | PendingAuthCall) -> None:
-        """Drop the bytes that the call holds back, and stop counting them."""
+        """Drop the call's buffered request bytes, and subtract them from the buffer budget."""
         self._buffer_budget.add(-call.waiting_bytes)
         if type(call) is PendingAuthCall:
             call.data.clear()

@@ -19,7 +19,7 @@ FINISH_POLL_S: Final = 0.005
 
 
 class GrpcServer:
-    """Called by the client port (server/protocols/client_port.py) for each new connection."""
+    """Tracks all gRPC connections. The client port (server/protocols/client_port.py) calls it to create each one."""
 
     def __init__(
         self,

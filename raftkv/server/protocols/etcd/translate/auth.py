@@ -15,7 +15,10 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 
 
 def has_password(request: rpc.AuthUserAddRequest) -> bool:
-    """Whether the new user gets a password, possibly an empty one. Raises InvalidRequest if it would be dropped."""
+    """Whether the new user gets a password, possibly an empty one.
+
+    Raises InvalidRequest if the request has both a password and the option `no_password`.
+    """
     if request.options.no_password and request.password:
         raise InvalidRequest("no_password and a password exclude each other")
     return not request.options.no_password

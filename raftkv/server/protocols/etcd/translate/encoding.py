@@ -1,7 +1,8 @@
 """Encodes the most frequent responses directly as bytes: a put, and the read of one key.
 
-All responses of a log entry have the same header except for the revision, so it is assembled from bytes; protobuf
-allows concatenating the parts of a message. A test compares every result with the encoding of the message.
+The responses to the commands of one log entry have headers that differ only in the revision. So each header is put
+together from cached bytes, which works because protobuf allows concatenating the parts of a message. A test compares
+every result with protobuf's own encoding.
 """
 
 from typing import Final
@@ -36,7 +37,7 @@ class Headers:
 
 
 def encoded_put(answer: Answer, headers: Headers) -> bytes:
-    """The answer to a PUT."""
+    """Encode the response to a PUT."""
     previous = answer[2]
     if previous is None:
         return headers.at(answer[1])
@@ -46,7 +47,7 @@ def encoded_put(answer: Answer, headers: Headers) -> bytes:
 
 
 def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
-    """The answer to a GET; None for a RANGE, which is not faster this way."""
+    """Encode the response to a GET. Returns None for a RANGE, because direct encoding would not speed it up."""
     if len(answer) != 3:
         return None
     found = answer[2]

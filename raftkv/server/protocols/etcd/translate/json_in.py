@@ -51,7 +51,10 @@ def read_message(body: bytes, message: Message) -> None:
 
 
 class _Field(NamedTuple):
-    """One spelling of a field. Fields are set sorted by `order`, so camel case wins if both spellings occur."""
+    """A protobuf field under one of its two JSON names: the .proto name or its camel case.
+
+    Fields are assigned in ascending `order`, so the camel case name wins if a message has both.
+    """
 
     order: tuple[int, bool]
     name: str

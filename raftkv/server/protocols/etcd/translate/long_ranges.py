@@ -63,7 +63,7 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
 class LongRange:
     """The answer to one RANGE, page by page.
 
-    Revision and count are those of the first page, which covered the whole range.
+    The revision and the count come from the first page, whose read counted the keys of the whole range.
     """
 
     def __init__(self, first: Answer, ids: HeaderIds, encode_part: EncodePart) -> None:

@@ -44,7 +44,7 @@ _OPERAND_FIELDS: Final = {
     COMPARE_VALUE: "value",
     COMPARE_LEASE: "lease",
 }
-_NO_SEQUENCE: Final = 0  # clients of etcd have no raftkv session
+_NO_SEQUENCE: Final = 0  # Sequence numbers belong to raftkv sessions, which clients of etcd do not have.
 _TTL_SECONDS_MAX: Final = LEASE_TTL_MS_MAX // 1000
 
 
@@ -158,7 +158,7 @@ def lease_revoke_command(request: rpc.LeaseRevokeRequest) -> Command:
 
 
 def lease_time_to_live_command(request: rpc.LeaseTimeToLiveRequest) -> Command:
-    """A leader-only request, like lease_keep_alive_command (replica/lessor.py)."""
+    """Only the leader answers LEASE_TTL, as it does keep-alives (replica/lessor.py)."""
     return [LEASE_TTL, WITH_KEYS if request.keys else 0, request.ID]
 
 

@@ -58,10 +58,10 @@ def is_empty(request: rpc.WatchCreateRequest) -> bool:
 def refusal(
     request: rpc.WatchCreateRequest, watch_id: int, error: RaftKVError, ids: HeaderIds, revision: int
 ) -> list[rpc.WatchResponse]:
-    """The responses to a watch that cannot start. `watch_id`: the id that it would have.
+    """The responses to a watch that cannot start. `watch_id` is the id that the watch would have had.
 
-    If its history was compacted, it starts and ends at once, so that clients learn from which revision on they can
-    watch.
+    If its start revision was compacted, the watch is reported as created and then at once as cancelled. The second
+    response tells the client the oldest revision that it can watch from.
     """
     its_header = header(ids, revision)
     if isinstance(error, Compacted) and request.start_revision >= 0 and not is_empty(request):
