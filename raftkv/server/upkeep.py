@@ -1,10 +1,10 @@
-"""The leader handles lost workers, time limits and delays of jobs and queues, because all workers may be busy.
+"""The leader handles lost workers, time limits and delays in job queues, because all workers may be too busy for it.
 
-Each claim, time limit, delay or bucket of delays is a key on a lease (client/recipes/jobs/storage/keys.py). So the
-leader's clock decides, the end of a lease shows what to check, and nothing is polled. The rules are the same code as in
-workers (client/recipes/jobs/upkeep/settling.py). Work for a whole queue runs in steps between all other work.
+Each claim on a job, time limit, delay or group of delays is a key on a lease (client/recipes/jobs/storage/keys.py).
+When the lease ends by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers
+run the same checks (client/recipes/jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
 
-Keys of other programs can have the same names, and the member acts with all permissions. So it changes only keys that
+Other programs' keys can have the same names, and the member acts with all permissions. So it changes only keys that
 it has decoded, below a prefix that is known to be a queue (client/recipes/queue_mark.py).
 """
 
@@ -24,7 +24,7 @@ from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
-    from raftkv.server.api.local import LocalApi  # it needs lmdb, which raftkv.testing does without
+    from raftkv.server.api.local import LocalApi  # This module imports lmdb, and raftkv.testing must work without lmdb.
     from raftkv.server.member_client import MemberClient
 
 logger = logging.getLogger("raftkv.daemon.upkeep")
@@ -35,27 +35,31 @@ RETRY_S: Final = 1.0  # The pause after an error, for example on an overloaded l
 CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
-"""If more jobs of a queue are removed at once, the upkeep scans its waiting jobs instead of the removed ones."""
+"""The limit on removed jobs of one queue that are checked one by one. Above it, all waiting jobs are scanned."""
 DAMAGED_RETRY_S: Final = 60.0
 STALL_S: Final = 2.0
 """A gap between two ticks that is longer than this counts as a stall."""
 # The pause between the steps of a new leader's first scan, which is less urgent than client requests.
 PAUSE_S: Final = 0.01
 
-# Matches the claim of a job or an item, a job's time limit, progress limit or delay, the job's own key, and a bucket of
-# delays. Unrelated keys may match, too.
+# Matches the queue keys that can be on a lease: a worker's claim on a job or an item (c/), a job's time limit (t/),
+# progress limit (p/), delay (d/) and document (j/), and a group of delays (e/). Unrelated keys may match, too.
 _KEY: Final = re.compile(rb".+/(?:(?:c/[^/]+|[tpdj])/|e/raftkv[-.])[^/]+", re.DOTALL)
-# Appended to a queue's prefix, these pseudo-keys stand for one step through its index of delays or its waiting jobs.
+# A queue's prefix plus one of these suffixes is a pseudo-key: it is not stored, but is added to LostKeys to request
+# work. It requests the next batch of a scan of the queue's delayed jobs (_DELAYS) or waiting jobs (_WAITING).
 _DELAYS: Final = b"e/"
 _WAITING: Final = b"w/"
 _CRON: Final = b"raftkv.cron/"
-"""The pseudo-key for a check of a queue's `cron` jobs."""
+"""A queue's prefix plus this suffix is added to LostKeys to request a check of the queue's `cron` jobs."""
 _CRON_KEY: Final = re.compile(rb"(.+/)raftkv\.cron/(?:timer|clock|beacon|new/[^/]+)", re.DOTALL)
 _PERMANENT_ERRORS: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
 class Lost(NamedTuple):
-    """A key that was deleted with its lease. `owner` is the user of the lease or, without one, the key's queue."""
+    """A key that was deleted with its lease.
+
+    `owner` is the user of the lease. If the lease has no user, it is the prefix of the key's queue.
+    """
 
     key: bytes
     owner: str | bytes
@@ -75,12 +79,17 @@ class LostKeys:
         return self._count
 
     def add(self, lost: Lost) -> None:
-        """Add a key. Above KEYS_MAX keys, an owner with more than half of an equal share drops its oldest key."""
+        """Add a key.
+
+        If the total exceeds KEYS_MAX and the key's owner has more than half of KEYS_MAX / (number of owners), that
+        owner's oldest key is dropped.
+        """
         keys = self._by_owner.setdefault(lost.owner, OrderedDict())
         self._count += keys.pop(lost.key, None) is None
         keys[lost.key] = lost
         if self._count > KEYS_MAX and len(keys) > KEYS_MAX // (2 * len(self._by_owner)):
-            # The new key is its owner's only one if there are very many owners. Then the next owner drops a key.
+            # With very many owners, even one key is over an owner's limit. The new key is then kept, and the next owner
+            # in round-robin order loses its oldest key instead.
             is_only_key = len(keys) == 1
             self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
 
@@ -94,7 +103,7 @@ class LostKeys:
         return self._take_from(owner)
 
     def forget(self, before_s: float) -> bool:
-        """Forget keys that were lost before this time, KEYS_PER_STEP at most. False if more of them may be left."""
+        """Drop up to KEYS_PER_STEP keys that were deleted before `before_s`. Returns False if more may be left."""
         left = KEYS_PER_STEP
         for owner, keys in list(islice(self._by_owner.items(), KEYS_PER_STEP)):
             self._by_owner.move_to_end(owner)  # the next call begins with other owners
@@ -113,13 +122,13 @@ class LostKeys:
 
 
 class JobUpkeep:
-    """The job upkeep of one member.
+    """Checks the affected jobs when a lease ends and its keys are deleted ("lost"). Only the leader runs the checks.
 
     Followers remember lost keys for a while, because the leader may fail before it has handled them. A new leader also
-    scans each queue that has leased keys once, which finds what an older version has left unhandled.
+    scans, once, each queue that has keys on leases. This finds work that an older version has left unhandled.
 
-    A queue with `cron` jobs is the only periodic work. It has a timer of a few minutes, and the leader's wall clock
-    decides what is due. The timer stops while the leader is stalled, so the leader checks those queues after a stall.
+    Only queues with `cron` jobs need periodic work. Each has a timer of a few minutes, and the leader's wall clock
+    decides which jobs are due. The timer stops while the leader is stalled, so these queues are checked after a stall.
     """
 
     def __init__(self, api: "LocalApi", is_leading: Callable[[], bool]) -> None:
@@ -158,13 +167,17 @@ class JobUpkeep:
         self.tick()
 
     def _note(self, lost_keys: Iterable[tuple[bytes, str]], now: float) -> None:
-        """Queue the work for these lost keys and for the delays that are due. Each key comes with its lease's user."""
+        """Queue a check for each key that was deleted with its lease, and for each queue with a delayed job due.
+
+        `lost_keys` has pairs of a key and the user of its lease.
+        """
         removed: dict[bytes, list[Lost]] = {}
         for key, user in lost_keys:
             self._note_cron(key, now)
             if not _KEY.fullmatch(key):
                 continue
-            *others, (prefix, _) = jobs_of(key)  # A key that looks like a claim may parse in two ways.
+            # Queue names may contain slashes, so a claim key (`c/ID/WORKER`) can match two different queue prefixes.
+            *others, (prefix, _) = jobs_of(key)
             table = key[len(prefix) : len(prefix) + 2]
             lost = Lost(key, user or (others[0][0] if others else prefix), now)
             if table == _DELAYS:
@@ -185,9 +198,9 @@ class JobUpkeep:
             self._lost.add(Lost(found[1] + _CRON, found[1], now))
 
     def _note_stall(self, now: float) -> None:
-        """Check the cron queues after a stall.
+        """Queue a check of all queues with `cron` jobs if more than STALL_S has passed since the last tick.
 
-        This uses the wall clock, as the monotonic one stops during a suspend.
+        This uses the wall clock, because the monotonic clock stops while the machine is suspended.
         """
         before, self._ticked_at = self._ticked_at, time.time()
         if self._ticked_at - before > STALL_S:
@@ -211,13 +224,15 @@ class JobUpkeep:
             self._next_tick = None
 
     async def _run(self) -> None:
-        # The first pass over all queues can take long, and lost workers must not wait for it.
+        # A new leader's scan of all queues can take long. It runs as a separate task, so that it does not delay the
+        # handling of jobs whose worker has failed.
         first_look = None if self._has_looked else asyncio.create_task(self._reconcile_queues())
         try:
             while self._lost or (first_look is not None and not first_look.done()):
                 if not self._lost:
                     await asyncio.sleep(PAUSE_S)
-                # A key that fails again and again must not pause the others.
+                # The loop backs off only if all keys of a batch fail, so that one failing key does not delay the
+                # others.
                 elif not any(
                     await asyncio.gather(
                         *(self._reconcile_next() for _ in range(min(CONCURRENT_JOBS_MAX, len(self._lost))))
@@ -239,7 +254,7 @@ class JobUpkeep:
                 first_look.exception()
 
     async def _reconcile_next(self) -> bool:
-        """Handle the next lost key. Returns False if that failed and is retried later."""
+        """Handle the next key that was deleted with its lease. Returns False if that failed and is retried later."""
         # The key is removed first, so that a new deletion during the handling queues it again.
         lost = self._lost.take()
         key = lost.key
@@ -267,14 +282,16 @@ class JobUpkeep:
             self._cron_queues.discard(prefix)
             return
         if table == _CRON:
-            self._cron_queues.add(prefix)  # The queue is added before the check, because a stall can happen during it.
+            # The queue is registered first, so that a stall during the check causes another check (`_note_stall`).
+            self._cron_queues.add(prefix)
             await upkeep.check_cron_as_leader(self._pause)
             if not await self._api.view.has_key(prefix + _CRON + b"beacon"):
                 self._cron_queues.discard(prefix)
             return
         if table == _WAITING:
             cursor = await upkeep.check_dependencies(lost.cursor)
-            # If the pseudo-key is queued already, more jobs were removed, and the scan restarts.
+            # Queue the next batch of this scan, unless a new scan was queued meanwhile because more jobs were removed.
+            # That scan starts from the beginning.
             if cursor and lost not in self._lost:
                 self._lost.add(lost._replace(cursor=cursor))
             return
@@ -318,7 +335,9 @@ class JobUpkeep:
                 jobs = list(jobs_of(key)) if _KEY.fullmatch(key) else []
                 found.update(jobs)
                 if len(jobs) == 1 and key.startswith(jobs[0][0] + b"j/"):
-                    break  # The retained jobs on one lease all belong to the same queue.
+                    # This lease holds finished jobs until they expire. They all belong to one queue, so one key is
+                    # enough.
+                    break
             if keys_seen >= KEYS_PER_STEP:
                 keys_seen = 0
                 await asyncio.sleep(PAUSE_S)
@@ -330,7 +349,7 @@ class JobUpkeep:
                     await asyncio.sleep(PAUSE_S)
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
-        """The Upkeep of one queue, or None if the prefix is not known to be a queue."""
+        """The object that checks the jobs of the queue at `prefix`, or None if `prefix` is not known to be a queue."""
         # Each queue has a counter key. It is checked first, so that a member without queues never imports the recipes.
         # That import is slow, so it runs in a thread.
         if not await self._api.view.has_key(prefix + b"n"):
@@ -341,7 +360,7 @@ class JobUpkeep:
             await asyncio.to_thread(import_module, "raftkv.server.member_client")
             from raftkv.server.member_client import MemberClient
 
-            # Every change is conditional, so reading the local applied state is enough.
+            # Local reads may be stale. That is safe, because every write is conditional on what was read.
             self._client = MemberClient(self._api, MEMBER, reads_here=True)
         from raftkv.client.recipes.jobs.storage.table import JobTable
         from raftkv.client.recipes.jobs.upkeep.settling import Upkeep

@@ -142,7 +142,7 @@ def authenticate(user: str, password: str) -> Command:
 
 
 def change_members(change: Mapping[str, Any]) -> Command:
-    """The table in protocol.py has the keys of `change`."""
+    """Change the cluster's membership. The CHANGE_MEMBERS row in protocol.py lists the keys of `change`."""
     return [CHANGE_MEMBERS, change]
 
 
@@ -293,5 +293,5 @@ def issue_token(user: str | None, auth_revision: int, token_digest: bytes) -> Co
 
 
 def report(*question: Any) -> Command:
-    """Ask another member about itself."""
+    """Ask another member about its own state. The possible questions are in server/api/reports.py."""
     return [REPORT, *question]

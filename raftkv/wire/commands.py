@@ -163,8 +163,9 @@ KEYS_ONLY: Final = 2
 COUNT_ONLY: Final = 4
 WITH_KEYS: Final = 8
 UNCOUNTED: Final = 16
-# With this flag, a RANGE over `entry_range` (queue_entries.py) that is sorted by creation may omit keys that are not
-# queue entries. Members answer it differently, so a write cannot contain it. Members before 0.3.2 refuse it.
+# This flag lets a RANGE omit keys that are not entries of a lock's queue. It applies to a RANGE over `entry_range`
+# (queue_entries.py) that is sorted by creation. The result can differ between members, so a write must not contain the
+# flag. Members before 0.3.2 refuse it.
 ENTRIES_ONLY: Final = 32
 
 # Compare results and targets, sort orders and targets: etcd's numbers.
@@ -202,7 +203,10 @@ _pack = msgpack.Packer(autoreset=True, use_bin_type=True).pack
 
 
 def encode_batch(time_ms: Milliseconds, groups: list[WriteGroupItems]) -> bytes:
-    """The data of an ENTRY_COMMANDS. `time_ms` is the proposer's replicated time."""
+    """Encode a batch of writes as the data of a log entry of kind ENTRY_COMMANDS.
+
+    `time_ms` is the proposer's reading of the cluster's replicated clock.
+    """
     data: bytes = _pack([BATCH_VERSION, time_ms, groups])
     return data
 
@@ -229,7 +233,10 @@ def error_of(answer: Answer) -> RaftKVError:
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
-    """The range_end that covers all keys with `prefix`; b"\\0" (to the end) for an empty one or one of 0xff only."""
+    """The range_end that covers all keys with `prefix`.
+
+    If the prefix is empty or has only 0xff bytes, this is b"\\0", which means the end of the key space.
+    """
     trimmed = prefix.rstrip(b"\xff")
     if not trimmed:
         return b"\0"
@@ -270,10 +277,10 @@ def _ranges(command: Command) -> Iterator[Command]:
 
 
 def command_bytes(command: Command) -> int:
-    """The size that a valid write counts towards batch and queue limits. It includes the cost of apply, in bytes.
+    """The size that a valid write counts towards batch and queue limits: its data plus a surcharge for applying it.
 
-    An entry is applied in one step. Without that cost, a megabyte would hold 16,000 empty puts, which block the event
-    loop for 33 ms.
+    An entry is applied without yielding. Without the surcharge, a batch of one megabyte could hold 16,000 empty puts,
+    which block the event loop for 33 ms.
     """
     operation: int = command[0]
     if operation in (PUT, APPEND):
@@ -284,7 +291,7 @@ def command_bytes(command: Command) -> int:
         for inner in branches:
             total += command_bytes(inner)
         return total
-    # This equals the default below. It is tested early because transactions have many of these.
+    # This case has the same result as the last line. It comes early for speed, as transactions have many of these.
     if operation in (DELETE_RANGE, RANGE):
         return len(command[2]) + _COMMAND_OVERHEAD_BYTES
     if operation in _SMALL or operation in AUTH_WRITES:
@@ -309,6 +316,7 @@ def plain_puts_bytes(commands: Sequence[Command]) -> int:
 
 _COMMAND_OVERHEAD_BYTES: Final = 512
 _COMPARE_BYTES: Final = 256
-# Each pool command runs the scheduler, which can take milliseconds. This size keeps them few per entry.
+# Each pool command runs the scheduler, which can take milliseconds. It counts as this many bytes, so that only a few
+# fit into one log entry.
 _POOL_BYTES: Final = 64 * 1024
 _SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE, LIMITS_SET})

@@ -1,7 +1,7 @@
 """Checks that a transaction writes no key twice. As in etcd, the result depends on the order of the operations.
 
-Both branches of a nested transaction count against the other operations. They may share keys with each other, because
-only one of them runs.
+The writes in both branches of a nested transaction are checked for conflicts with the other operations. The two
+branches may write the same key, because only one of them runs.
 """
 
 from bisect import bisect_right

@@ -25,7 +25,8 @@ class Rule(NamedTuple):
 
 
 RULES: Final[Mapping[str, Rule]] = {
-    # The recipes rewrite stored keys and values. With limits below the defaults, one stored job could block its queue.
+    # The first limits cannot be lowered below their defaults. Recipes such as the job queue write stored keys and
+    # values again. If a stored job exceeded a lowered limit, that write would fail and block the job's queue.
     "key_bytes_max": Rule("largest key", 16 * KIB, 64 * KIB),
     "value_bytes_max": Rule("largest value", MIB, REQUEST_BYTES_CEILING),
     "request_bytes_max": Rule("keys and values of one request", 1536 * KIB, REQUEST_BYTES_CEILING),
@@ -84,7 +85,7 @@ def changed(old: Settings, changes: Mapping[str, int]) -> Settings:
     if new.request_bytes_max < old.request_bytes_max:
         new = replace(new, former_request_bytes_max=max(old.former_request_bytes_max, old.request_bytes_max))
     if new.range_reply_bytes_max > old.range_reply_bytes_max or new.request_bytes_max > old.request_bytes_max:
-        # Twice the size, because the encoding adds to the keys and values that the limits count.
+        # The limits count only keys and values. The factor 2 leaves room for the encoding of a peer message.
         needed_bytes = 2 * max(new.request_bytes_max + MIB, new.range_reply_bytes_max)
         new = replace(new, peer_message_bytes=max(old.peer_message_bytes, needed_bytes))
     if changes.keys() & {"key_bytes_max", "value_bytes_max", "request_bytes_max"}:
@@ -93,14 +94,18 @@ def changed(old: Settings, changes: Mapping[str, int]) -> Settings:
 
 
 def _check_range(name: str, old: int, new: int) -> None:
-    """A cluster may have been founded with a value outside the range. It can keep it, or move towards the range."""
+    """Raises InvalidRequest if `new` is outside the allowed range of this limit.
+
+    A cluster may have been created with a value outside the range. It may keep that value, or move it closer.
+    """
     rule, wanted = RULES[name], show_limit(name, new)
     if new > max(old, rule.highest):
         raise InvalidRequest(f"{wanted} is too high: the highest is {show_limit(name, rule.highest)}")
     if new < min(old, rule.lowest):
         raise InvalidRequest(f"{wanted} is too low: the lowest is {show_limit(name, rule.lowest)}; {rule.why_lowest}")
     if name == "session_ttl_ms" and new < old:
-        # Sessions must also expire in the order of their last use (server/store/sessions.py).
+        # There is a second reason besides the one in the message: sessions must expire in the order of their last use
+        # (server/store/sessions.py), and a lower TTL would break that order.
         raise InvalidRequest(
             f"{wanted} is below the current {old}: it cannot be lowered, "
             "because connected clients rely on it to apply each write exactly once"

@@ -57,7 +57,7 @@ POOL_WRITES: Final = frozenset(
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
-# Why a request waits. The placers of job queues compare these texts, so they must not change.
+# These texts say why a request waits. The code that assigns jobs to machines compares them, so they must not change.
 FITS: Final = "granted now"
 TOO_LARGE: Final = "larger than the pool"
 BELOW_THRESHOLD: Final = "below the threshold"
@@ -66,7 +66,7 @@ BEHIND_OWN: Final = "behind an earlier request of its tenant"
 HEAD: Final = "first in line, does not fit yet"
 BEHIND: Final = "behind another one"
 
-# Why the latest start of a request is unknown.
+# These codes say why no upper bound on a request's waiting time (`latest_start`) can be given.
 NO_RUN_LIMIT: Final = "no_run_limit"
 TOO_MANY_REQUESTS: Final = "too_many_requests"
 NEVER_STARTS: Final = "never_starts"
@@ -82,7 +82,9 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
-FIRST_MACHINES_MAX: Final = 500  # The limit in POOL_SET_MACHINES and POOL_ASK, and in a pool of FIRST_FORMAT.
+# This older, lower limit on machines still applies to POOL_SET_MACHINES and POOL_ASK, and to all pools while the store
+# has FIRST_FORMAT (versions.py).
+FIRST_MACHINES_MAX: Final = 500
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
 DURATION_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
@@ -117,7 +119,8 @@ def grant_key(request_id: str) -> bytes:
 def permission_key(key: bytes) -> bytes:
     """The key on which a user needs write permission to keep alive a lease that has `key` attached.
 
-    A user who may hold a grant may also wait for it, without a permission for the key of the waiting request.
+    For the key of a waiting pool request, this is the key of its future grant. So the permission to hold a grant also
+    covers waiting for it.
     """
     return GRANT_PREFIX + key.removeprefix(REQUEST_PREFIX) if key.startswith(REQUEST_PREFIX) else key
 
@@ -299,7 +302,7 @@ def _check_set_machines(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def check_configured(settings: Any) -> None:
-    """Check settings of a pool that have no removals. Raises InvalidRequest."""
+    """Check the settings of a pool. They must not contain None, which marks a removal. Raises InvalidRequest."""
     _check_map(settings, _CONFIGURED, "the settings of a pool")
 
 

@@ -77,7 +77,7 @@ BACKUP_CLOSE: Final = 120
 DEFRAGMENT: Final = 121
 BACKUP_WAIT: Final = 122
 AUTHENTICATE: Final = 125
-# REPORT asks another member about itself, and is forwarded like a write. Its items are op and the question
+# REPORT asks another member about its own state, and is forwarded like a write. Its items are op and the question
 # (server/api/reports.py). Clients cannot send it. Older members refuse it like any unknown write.
 REPORT: Final = 126
 
@@ -145,10 +145,11 @@ def check_keep_alive(command: list[Any], leases_max: int) -> None:
         raise InvalidRequest("the id of a lease must be a 64-bit integer")
 
 
-# A process that runs no member begins its refusals with one of these texts, and `raftkv doctor` recognizes them.
+# A server process that cannot run its member refuses requests with a message that begins with one of these texts.
+# `raftkv doctor` recognizes them.
 WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
 SECOND_CLUSTER: Final = "this member was restored or recovered, and has found another cluster with its name"
 DIRECTORY_LOST: Final = "this member has lost its data directory"
-# One of these texts follows DIRECTORY_LOST if there is no saved backup.
+# One of these texts can follow DIRECTORY_LOST in the message, if the member has not saved its data as a backup.
 DIRECTORY_MOVED: Final = "Its files still exist"
 NOT_SAVED_YET: Final = "Do not stop this process"

@@ -7,7 +7,10 @@ import re
 from typing import Final
 
 OWN_NAME: Final = re.compile(rb"([0-9a-f]{1,16})-[0-9a-f]{8}(?:-[wre])?")
-"""The name of an entry that raftkv's clients make: the lease, a random number, and a mark."""
+"""Matches an entry name made by raftkv's clients: the lease id, a random number, and an optional suffix.
+
+The suffix is -w for a writer, -r for a reader, and -e for a candidate in an election.
+"""
 
 
 def entry_range(prefix: bytes) -> tuple[bytes, bytes]:
@@ -16,5 +19,9 @@ def entry_range(prefix: bytes) -> tuple[bytes, bytes]:
 
 
 def may_be_entry(name: bytes, lease: int) -> bool:
-    """Whether a key with this name and lease is an entry, or may be one that a later write detached from its lease."""
+    """Whether a key may be an entry of a lock's queue.
+
+    Its name must begin with its lease id, or match OWN_NAME. The second case covers an entry that a later write has
+    detached from its lease.
+    """
     return bool(lease and name.startswith(b"%x" % lease)) or OWN_NAME.fullmatch(name) is not None

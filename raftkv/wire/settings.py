@@ -50,12 +50,12 @@ class Settings:
         return former if former > self.key_bytes_max else self.key_bytes_max
 
     def to_items(self) -> dict[str, int]:
-        """As a plain mapping, for CREATE_CLUSTER and the cluster record."""
+        """The non-zero fields as a dict, for CREATE_CLUSTER and the stored cluster record."""
         return {field.name: value for field in fields(self) if (value := getattr(self, field.name))}
 
 
 NAMES: Final = tuple(field.name for field in fields(Settings) if hasattr(DEFAULT_LIMITS, field.name))
-"""The limits of the cluster. All others belong to each member."""
+"""The names of the limits that are replicated across the cluster. Each member configures all other limits itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +65,11 @@ class _Merged(Limits):
     settings: Settings
 
     def __post_init__(self) -> None:
-        """Skip the checks of Limits: the peer message size grows with the cluster's limits (`peer_message_bytes`)."""
+        """Skip the consistency checks of Limits.
+
+        The cluster's limits may exceed this member's own limit on peer messages. That is valid here, because
+        `peer_message_bytes` raises the peer limit to match.
+        """
 
     @property
     def readable_key_bytes_max(self) -> int:
@@ -85,13 +89,15 @@ class LimitsInForce:
         self.settings = settings
         values = asdict(own) | {name: getattr(settings, name) for name in NAMES}
         self.any_protocol: Limits = _Merged(**values, settings=settings)
-        # A cluster is founded with the larger value limit of etcd's clients (Limits.with_etcd_values). Native clients
-        # keep the smaller one until the limit is set explicitly.
+        # A new cluster stores the value size limit for etcd's clients (Limits.with_etcd_values), which is larger than
+        # the one for the native protocol. Native clients keep their smaller limit until LIMITS_SET sets
+        # value_bytes_max.
         if not settings.value_is_set and own.value_bytes_max < settings.value_bytes_max <= own.etcd_value_bytes_max:
             values["value_bytes_max"] = own.value_bytes_max
         self.native: Limits = _Merged(**values, settings=settings)
         self.peer_message_bytes: int = settings.peer_message_bytes
-        # This also covers founders with a different configuration.
+        # The cluster's request limit can exceed this member's own without any LIMITS_SET, if the member that created
+        # the cluster had a different configuration. Peer messages must have room for such requests, too.
         if self.native.frame_bytes_max > own.request_bytes_max:
             self.peer_message_bytes = max(self.peer_message_bytes, 2 * self.native.frame_bytes_max)
 

@@ -66,7 +66,7 @@ QUOTAS: Final = (QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS)
 _SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
 _INT64_MAX: Final = 2**63 - 1
 
-Bounds = Any  # Limits or Settings. Only readable_key_bytes_max is used.
+Bounds = Any  # The `bounds` argument is a Limits or a Settings object. Only its readable_key_bytes_max is used.
 
 
 def _check_bare(command: Sequence[Any], bounds: Bounds) -> int:

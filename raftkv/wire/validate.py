@@ -199,7 +199,7 @@ def _check_append(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _fields_and_lease(command: Sequence[Any], name: str) -> Sequence[Any]:
-    """The four fields before the optional lease. The lease is checked if it is present."""
+    """Return the first four items of the command. If a fifth item, the lease id, is present, check it."""
     if len(command) == 5 and not _is_int64(command[4]):
         raise InvalidRequest(f"the lease of {name} is not a 64-bit integer")
     return _fields(command[:4] if len(command) == 5 else command, 4, name)
@@ -294,7 +294,7 @@ def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
     if new_prefix == b"":
         return total
     total += _key_bytes(new_prefix, bounds.key_bytes_max)
-    # Otherwise a key could change twice in one revision.
+    # If the prefixes overlapped, TAKE could delete and put the same key in one revision.
     if prefix.startswith(new_prefix) or new_prefix.startswith(prefix):
         raise InvalidRequest("neither prefix of TAKE may begin with the other")
     return total
@@ -376,7 +376,8 @@ class _TxnCheck:
     def __init__(self, bounds: Limits | Settings, range_flags: int) -> None:
         self.bounds = bounds
         self.range_flags = range_flags
-        self.key_bytes_max: int = bounds.key_bytes_max  # keys that are only read or deleted may be longer
+        # This limit is for keys that are put. Keys that are only read or deleted may be longer.
+        self.key_bytes_max: int = bounds.key_bytes_max
         self.value_bytes_max: int = bounds.value_bytes_max
         self.puts: list[bytes] = []
         self.deletes: list[bytes] = []
@@ -392,13 +393,14 @@ class _TxnCheck:
     def txn_bytes(self, command: Sequence[Any], operations_max: int, depth: int) -> int:
         """Check a TXN and return the size of its keys and values.
 
-        A nested transaction may use only the operations that its parent has left, which bounds the recursion.
+        The operation limit of a nested transaction is its parent's limit minus the parent's longest list of compares or
+        operations. This bounds the recursion.
         """
         _fields(command, 5, "TXN")
         compares, success, failure = command[2], command[3], command[4]
         if type(compares) is not list or type(success) is not list or type(failure) is not list:
             raise InvalidRequest("compares and branches of TXN must be lists")
-        # The compiled build optimizes only `max` with two arguments.
+        # The calls are nested because mypyc optimizes `max` only if it has two arguments.
         widest = max(len(compares), max(len(success), len(failure)))
         if widest > operations_max:
             raise TooManyOperations(
@@ -442,7 +444,8 @@ class _TxnCheck:
         """Fast path for a PUT, or a single-key DELETE_RANGE or RANGE, without options."""
         if type(operation) is not list or len(operation) < 5:
             return 0
-        # In a RANGE, `sequence` holds the flags and `flags` holds the last filter. Both must be 0 here too.
+        # The variables are named after the items of a PUT. For a RANGE, `sequence` gets its flags and `flags` gets its
+        # last filter (max_create). The fast path requires both to be 0 in either case.
         kind, sequence, key, data, flags = operation[0], operation[1], operation[2], operation[3], operation[-1]
         if not (
             type(kind) is int
@@ -525,7 +528,7 @@ def _fields(command: Sequence[Any], count: int, name: str) -> Sequence[Any]:
 
 
 def _is_int64(value: Any) -> bool:
-    # `bit_length` is faster in the compiled build, where a comparison with such large bounds uses Python objects.
+    # Under mypyc, `bit_length` is faster than a comparison with 64-bit bounds, which would use Python objects.
     return type(value) is int and (value.bit_length() < 64 or value == _INT64_MIN)
 
 

@@ -34,7 +34,7 @@ SINCE: Final[dict[int, Version]] = {
 
 FIRST_FORMAT: Final = 1
 TEAMS_FORMAT: Final = 2
-"""Since 0.3.2: limits can change, roles have quotas, and pools separate their tenants."""
+"""The store format since 0.3.2. It adds changeable limits, quotas of roles, and the separation of tenants in pools."""
 BCRYPT_FORMAT: Final = 3
 """Since 0.3.3: a password may be a bcrypt hash. Only a restore of etcd's users gives a store this format."""
 NEWEST_FORMAT: Final = BCRYPT_FORMAT

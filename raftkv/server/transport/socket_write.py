@@ -1,8 +1,8 @@
 """Writes to the socket at once instead of at the end of the event loop's iteration.
 
-uvloop delays writes until after its next poll. During that poll the journal thread may hold the interpreter lock. To
-avoid that delay, data is written to the socket directly. Only the bytes that the socket does not accept go through the
-transport.
+uvloop delays writes until after its next poll. The poll releases the GIL, and the thread that writes the log may take
+it, which delays the write further. To avoid that, data is written to the socket directly. Only the bytes that the
+socket does not accept go through the transport.
 """
 
 import asyncio

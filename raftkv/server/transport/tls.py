@@ -91,7 +91,7 @@ class TlsContexts:
 
     @property
     def not_after(self) -> float | None:
-        """The earliest of `ends`; None if no file can be parsed."""
+        """The earliest expiry of any certificate in use, in seconds since 1970; None if no file can be parsed."""
         return min(self.ends.values(), default=None)
 
     def server(self) -> ssl.SSLContext:
@@ -100,7 +100,7 @@ class TlsContexts:
         return self._loaded.server
 
     def client(self) -> ssl.SSLContext:
-        """The context for an outgoing connection: the same certificate, and the server's certificate is verified."""
+        """The context for an outgoing connection. It presents the port's certificate and verifies the server's."""
         self.reload_if_changed()
         return self._loaded.client
 
@@ -117,15 +117,16 @@ class TlsContexts:
             self._check_expiry()
         stamp = self._stamp_now()
         if stamp == self._stamp:
-            self.reload_error, self._failed_stamp = "", []  # the old files may have been moved back
+            # The files on disk are the loaded ones. Clear any error, as a failed replacement may have been undone.
+            self.reload_error, self._failed_stamp = "", []
             return
         if stamp == self._failed_stamp and now < self._retry_at:
             return
         try:
             loaded = self._load()
-            # Reject new certificates that fail the check only if the current ones pass it. The check can be wrong,
-            # because other members may use another CA file. Expired current certificates fail it, so they are always
-            # replaced.
+            # `_refusal` predicts whether the other side would refuse a certificate. It can be wrong, because other
+            # members may use another CA file. So its objection to the new certificates counts only if it accepts the
+            # current ones. In particular, expired certificates are always replaced.
             if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
                 self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
                 raise ConfigError(reason)
@@ -208,7 +209,7 @@ def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:
 
 def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
     for path in (files.cert_file, files.key_file):
-        _read(path)  # OpenSSL's error would not name the file
+        _read(path)  # If the file is unreadable, this error names it. OpenSSL's error would not.
     try:
         # The empty password makes an encrypted key fail. Otherwise OpenSSL asks the terminal for it and blocks the
         # loop.

@@ -20,9 +20,10 @@ from raftkv.server.wal.vote import Vote
 
 def knows_last_vote(files: LogFiles) -> bool:
     """Whether the last term and vote are known, from a record after the last damage or from the file `vote`."""
-    # A no-vote mark (mark.py) also shows that the file `vote` is current. This matters because an older version deletes
-    # the usual proof, `vote-is-current.tmp`, even if it then stops without writing anything. Version 0.3.0 moves the
-    # mark into the file `vote`, where it is valid until a later term is saved.
+    # Normally the file `vote-is-current.tmp` proves that the file `vote` is current. But an older version deletes that
+    # proof at startup, even if it then stops without writing anything. So a no-vote mark (mark.py) counts as proof,
+    # too. The mark is a file of its own, unless version 0.3.0 has moved it into the file `vote`. There it is valid
+    # until a later term is saved.
     is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
@@ -53,7 +54,7 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
     kept = usable[-1] if usable else Stretch(base=0)
     start_index, start_term = applied_index, applied_term
-    if kept.state.start_index > applied_index:  # The store is lost, too.
+    if kept.state.start_index > applied_index:  # The store is behind the log's start, so it has lost data as well.
         start_index, start_term = kept.state.start_index, kept.state.start_term
     voted = last_vote(files)
     recovered = Recovered(
@@ -66,14 +67,15 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # The no-vote mark (mark.py) is a term in which this member never took part. An earlier start may have set it
-        # for the same damage. It stays valid until the member saves that term, so repeated starts do not raise it.
+        # The no-vote mark (mark.py) must be a term in which this member never took part. An earlier start may have set
+        # a mark for the same damage. That mark is reused as long as the member has not saved its term, so repeated
+        # starts do not raise the term further.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 
 
 def _continues(stretch: Stretch, applied_index: Index) -> bool:
-    """Whether this run of intact frames follows on the store's applied index or the log start without a gap."""
+    """Whether these frames leave no entry missing after the applied index, or after the log start if that is later."""
     return stretch.base is not None and stretch.base <= max(applied_index, stretch.state.start_index)
 
 

@@ -25,9 +25,10 @@ def repaired(data: memoryview, offset: int) -> bytes | None:
 
 
 def _with_other_header(damaged: bytes, offset: int) -> bytes | None:
-    """Try flipping each bit of the header.
+    """Repair the header by flipping each of its bits in turn.
 
-    The checksum cannot locate the bit, as a wrong length moves the frame's end.
+    A flipped bit in the body can be computed from the checksum. That fails for the header, because the bit may be in
+    the length field, and then it is unknown which bytes the checksum covers.
     """
     for bit in range(8 * frame.HEADER_BYTES):
         candidate = flip(damaged[: frame.HEADER_BYTES], bit)

@@ -137,8 +137,9 @@ def encode_segment(header: SegmentHeader) -> bytes:
 def begin_check(padding_bytes: int) -> bytes:
     """Encode the record that ends a long frame, without its last 8 bytes, which hold the second checksum.
 
-    The complete record has CHECK_BYTES plus `padding_bytes`. It is a segment header with the checksum in the name
-    field, because all versions ignore a segment header that is not at the start of a segment.
+    The complete record has CHECK_BYTES plus `padding_bytes` bytes. It is encoded as a segment header, with the checksum
+    in the name field. This keeps the log readable for all versions, because they ignore a segment header that is not at
+    the start of a segment.
     """
     return _SEGMENT.pack(SEGMENT, FORMAT_VERSION, *[0] * 4, padding_bytes, 8, *[0] * 6) + b" " * padding_bytes
 
@@ -270,8 +271,8 @@ LONG_BYTES: Final = 16 * 1024
 _PREFIX = struct.Struct("<4sIQQI")
 _CHECKSUM = struct.Struct("<I")
 _PLACE = struct.Struct("<QQ")  # The batch number and the offset, at byte 8 of the header.
-# A region with fewer non-zero bytes than this holds no frame. The magic, length, batch number, checksum and record kind
-# of any frame have more.
+# A region with fewer non-zero bytes than this holds no frame. Every frame has more than that in its magic, length,
+# batch number, checksum and record kind alone.
 _USED_BYTES_MIN: Final = 8
 # A bad last frame that ends in this many zeros counts as an incomplete write, not as a record that ends in zeros.
 _CUT_BYTES_MIN: Final = 32
@@ -393,9 +394,11 @@ def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
         return True
     end = used_until(data, offset)
     announced = end_of(data[offset : offset + HEADER_BYTES], offset) if offset + HEADER_BYTES <= len(data) else None
-    # If the header is invalid, it may span two sectors of which the second is missing.
+    # An invalid header may cross a sector boundary, with its second sector unwritten. So check at least the whole
+    # header for missing sectors.
     end = max(end, offset + HEADER_BYTES) if announced is None else min(offset + announced, len(data))
-    # A failed write leaves only the beginning of the frame. A short frame then has no record at all.
+    # A failed write leaves the beginning of the frame, followed by zeros. So check whether the last _CUT_BYTES_MIN
+    # bytes of the body are zeros, or the whole body if it is shorter.
     if announced is not None and not any(data[max(offset + HEADER_BYTES, end - _CUT_BYTES_MIN) : end]):
         return True
     return any(not any(data[first:last]) for first, last in _sectors(offset, end, sector_bytes))

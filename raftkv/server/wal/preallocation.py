@@ -13,12 +13,12 @@ from raftkv.server.wal.disk import Disk, File
 from raftkv.server.wal.segment import NEXT_NAME, PROBE_NAME
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-# Of the calls to `could_prepare`, which come twice a second, one in this many tries to create a file.
+# After creating a file has failed, every n-th call of `could_prepare` may try again. It is called twice a second.
 _PROBE_EVERY: Final = 10
 
 
 def is_full(error: OSError) -> bool:
-    """Whether space, quota, open files or memory are used up for now. Everything else means that the disk is broken."""
+    """Whether the error is a temporary lack of space, quota, descriptors or memory. Any other means a broken disk."""
     return error.errno in _FULL
 
 
@@ -67,7 +67,7 @@ class NextSegment:
         return file
 
     def could_prepare(self, size_bytes: int) -> bool:
-        """Whether there is a file, or it looks as if one could now be made. Any thread may ask."""
+        """Whether the next segment's file exists, or could probably be created now. Any thread may call this."""
         if self.file is not None:
             return True
         free_bytes = self._free_bytes()

@@ -188,7 +188,7 @@ def set_mark(recovered: Recovered, lacks_before: Term) -> None:
 
 
 def recover(files: LogFiles) -> Tail:
-    """Write the repaired bits and the tail of an intact log. Raises OSError."""
+    """Prepare an intact log for writing: save the repaired frames, and make the log's end durable. Raises OSError."""
     assert not files.damage, "a damaged log is never written to"
     disk, directory, replay = files.disk, files.directory, files.replay
     for path, offset, whole in files.repaired:
@@ -210,7 +210,7 @@ def recover(files: LogFiles) -> Tail:
 
 
 def _make_durable(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
-    """Make the end of the log durable as it was read, and the names of the files too."""
+    """Rewrite the last frame, overwrite a torn tail with zeros, and sync the file and its directory."""
     # A segment's first frame needs no rewrite: it was synced before the file got its name (segment.py).
     if end.last_frame_offset > 0:
         file.pwritev((end.data[end.last_frame_offset : end.offset],), end.last_frame_offset)

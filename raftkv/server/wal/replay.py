@@ -25,9 +25,10 @@ _DAMAGED_PLACES_MAX: Final = 100
 
 @dataclass(slots=True)
 class SegmentEnd:
-    """Where the frames of a segment end. If `offset` and `used_until` differ, a torn frame lies between them.
+    """Where the frames of a segment end.
 
-    `data` is the content of the segment, with the frames listed in `repaired` already corrected.
+    `offset` is the end of the last good frame, and `used_until` is the end of the non-zero bytes. If they differ, a
+    torn frame lies between them. `data` is the content of the segment, with the frames in `repaired` already corrected.
     """
 
     data: bytes
@@ -39,15 +40,15 @@ class SegmentEnd:
 
 @dataclass(slots=True)
 class Stretch:
-    """What an unbroken chain of frames says about the log at the time of its last frame.
+    """A run of consecutive intact frames, with the log state and the entries that result from replaying them.
 
-    An intact log is one stretch.
+    Damage ends a stretch, so an intact log has exactly one.
     """
 
     state: LogState = field(default_factory=LogState)
     entries: list[Entry] = field(default_factory=list)
-    # The index before entries[0]. It is above the log start if older frames are missing. It is None until a record has
-    # shown where the log ends.
+    # The log index just before entries[0]. It is greater than the last compacted index if older frames are missing. It
+    # is None until a record has shown the last index of the log.
     base: Index | None = None
     knows_vote: bool = False  # True once a record has supplied the term and the vote.
 
@@ -63,7 +64,8 @@ class Replay:
         self.segments: list[Segment] = []
         self.batch = 0
         self.seed = 0
-        self._is_chained = False  # True if the next frame must continue from `batch` and `seed`.
+        # True if the next frame must have the number `batch + 1`, and `seed` as its predecessor's checksum.
+        self._is_chained = False
         self._end = ("", 0)  # The path of the previous segment and the offset at which its frames end.
 
     def add_segment(self, path: str, name: str, sequence: int, data: bytes, *, is_last: bool) -> SegmentEnd:
@@ -262,6 +264,6 @@ class Replay:
         state.start_index, state.start_term = mark.index, mark.term
 
     def _forget_from(self, index: Index) -> None:
-        """Older segments are not needed for entries from `index` on: they were replaced."""
+        """Record that the entries from `index` on were replaced, so that no older segment is kept for them."""
         for segment in self.segments:
             segment.last_index = min(segment.last_index, index - 1)

@@ -33,7 +33,7 @@ _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 @dataclass(slots=True)
 class Segment:
-    """A segment file. `last_index` is its last entry that a replay still needs; replaced entries do not count."""
+    """A segment file. `last_index` is the index of its last entry that no later record has replaced."""
 
     name: str
     sequence: int

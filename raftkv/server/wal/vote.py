@@ -93,14 +93,15 @@ def write(file: File, vote: Vote) -> None:
 def write_configuration(file: File, configuration: bytes) -> None:
     """Durably replace the configuration, one copy after the other. Raises OSError."""
     if _SIZE.size + len(configuration) > _CONFIGURATION_BYTES_MAX:
-        configuration = b""  # It takes hundreds of members to get here. The configuration is then saved as unknown.
+        # Only a cluster with hundreds of members exceeds the limit. Its configuration is saved as unknown.
+        configuration = b""
     for offset in _OFFSETS:
         file.pwritev((_SIZE.pack(len(configuration), crc32(configuration)), configuration), offset + _CONFIGURATION_AT)
         file.fdatasync()
 
 
 def is_current(disk: Disk, directory: str) -> bool:
-    """Whether no older version has used the log since this one has written the file. Raises OSError."""
+    """Whether the file `vote` is current: no older raftkv version has used the log since. Raises OSError."""
     return PROOF_NAME in disk.list(directory)
 
 

@@ -1,4 +1,4 @@
-"""The write-ahead log: buffers what a save holds, and makes it durable with one write and one fdatasync per batch.
+"""The write-ahead log: buffers entries and hard state, and persists each batch with one write and one fdatasync.
 
 The log is synchronous and used by one thread; others may only read `has_space`. Everything written before a successful
 `sync` survives a crash. After a failed fsync the content of the file is unknown, because a retry may report success for
@@ -130,7 +130,7 @@ class Wal:
 
     @classmethod
     def create(cls, disk: Disk, directory: str, identity: Identity, limits: Limits) -> "Wal":
-        """A new, empty log in an existing directory without one; durable on return. Raises NoSpace, DiskFailure."""
+        """Create an empty, durable log. `directory` must exist and hold no log. Raises NoSpace, DiskFailure."""
         assert not cls.exists(disk, directory), "a log is opened, never created over an old one"
         assert identity.node_id > 0, "0 means no member"
         assert 0 <= identity.incarnation < 2**63, "an incarnation has 63 bits"
@@ -216,7 +216,9 @@ class Wal:
             tail = Tail(closed, last, file, 0, files.replay.batch + 1, 0, state)
             wal = cls(disk, directory, remains.identity, limits, tail)
             wal._set_mark(remains.lacks_before)
-            saved = damage.last_vote(files)  # The new term, that of the no-vote mark, is saved later with the new log.
+            # The file `vote` gets the old term and vote for now. The higher term of the no-vote mark (mark.py) is saved
+            # later, with the new log.
+            saved = damage.last_vote(files)
             wal._open_vote(Vote(saved.term, saved.vote, 0, remains.configuration), files)
         except OSError as error:
             raise _startup_error(f"the damaged log in {directory} cannot be replaced", error) from error
@@ -227,9 +229,10 @@ class Wal:
         return wal
 
     def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
-        """Bring the file `vote` up to date, whichever version wrote it last.
+        """Bring the file `vote` up to date, whichever version wrote it last. Raises OSError.
 
-        The no-vote mark (mark.py) must be durable first, because this erases the copy of version 0.3.0. Raises OSError.
+        Version 0.3.0 kept the no-vote mark (mark.py) in this file, and this method erases it there. So the mark's own
+        file must be durable before the call.
         """
         self._vote = current
         self._vote_file = vote.open_file(self._disk, self._directory)
@@ -361,8 +364,8 @@ class Wal:
         """Close the files. What was not synced is dropped, as in a crash.
 
         If possible, a final frame is appended, so that damage to the last real frame is not mistaken for a torn tail.
-        The final frame says where the log ends, so damage to entries that the store has applied loses nothing
-        (damage.py).
+        The final frame also records the last index. If already applied entries are damaged later, recovery can then
+        tell that no needed entry is missing (damage.py).
         """
         try:
             if self._failure is None and self._incomplete is None and not self._sealed:
@@ -377,9 +380,9 @@ class Wal:
                 self._vote_file.close()
 
     def keep_configuration(self, configuration: Configuration) -> None:
-        """Copy the store's configuration to the file `vote`, after an older version compacted the log without doing so.
+        """Copy the cluster configuration from the store to the file `vote`. Raises NoSpace, DiskFailure.
 
-        Raises NoSpace, DiskFailure.
+        This is needed if an older version has compacted the log, because it did not make that copy.
         """
         self._configurations.insert(0, (self._synced.start_index, encode_configuration(configuration)))
         self._copy_configuration(self._synced.start_index)
@@ -393,7 +396,10 @@ class Wal:
                 known.append((entry.index, bytes(entry.data)))
 
     def _copy_vote(self, state: LogState) -> None:
-        """Write term and vote to the file `vote` before the log, so that log damage cannot lose a sent vote."""
+        """Write the term and vote to the file `vote`, before they are written to the log.
+
+        The member then remembers a vote that it has sent, even if the log is damaged.
+        """
         new = replace(self._vote, term=state.term, vote=state.vote)
         if self._vote_file is not None:
             try:
@@ -403,9 +409,10 @@ class Wal:
         self._vote = new
 
     def _copy_configuration(self, start_index: Index) -> None:
-        """Copy the configuration at `start_index` to the file `vote`, before its entry is compacted.
+        """Copy the configuration in effect at `start_index` to the file `vote`, before its log entry is compacted.
 
-        It does no harm if the copy is newer than the start of the log, because the log then has its entry, too.
+        If the compaction then does not happen, the copy is newer than the start of the log. That is harmless, because
+        the log still contains the entry of that configuration.
         """
         known = self._configurations
         while len(known) > 1 and known[1][0] <= start_index:
@@ -423,7 +430,11 @@ class Wal:
         return self._offset + frame.padded(batch.size_bytes) + reserve_bytes <= self._active.size_bytes
 
     def _start_frame(self, batch: _Batch) -> None:
-        """Encode the next frame. It must then be completed unchanged, or a partial write would remain as damage."""
+        """Encode the next frame.
+
+        A retry after a failed write must write exactly these bytes. Otherwise, leftovers of the first attempt could
+        look like damage.
+        """
         assert self._incomplete is None, "frames are completed in order"
         header, body, checksum = frame.encode(
             batch.records, batch=self._batch_number + 1, offset=self._offset, seed=self._seed

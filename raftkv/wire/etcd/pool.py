@@ -1,4 +1,4 @@
-"""The descriptor pool of these messages, separate from protobuf's default pool.
+"""The descriptor pool of etcd's protobuf messages, separate from protobuf's default pool.
 
 The clients of etcd on PyPI register the same names (`etcdserverpb.PutRequest`) in the default pool, and a second
 registration there fails at import. With a pool of its own, raftkv and such a client can live in one process.

@@ -9,7 +9,7 @@ SERVER_VERSION: Final = "3.7.1"
 CLUSTER_VERSION: Final = "3.7.0"
 CLUSTER_MINOR_VERSION: Final = CLUSTER_VERSION.rpartition(".")[0]
 STORAGE_VERSION: Final = "3.7.0"
-NOT_DECIDED: Final = "not_decided"  # the version of a cluster without a bootstrap record
+NOT_DECIDED: Final = "not_decided"  # This is reported as the cluster version until the cluster has been created.
 GATEWAY_PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")  # the paths of the JSON gateway, by version of the API
 
 

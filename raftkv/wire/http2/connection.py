@@ -155,7 +155,7 @@ class Connection(Generic[Head]):
             self.fail(error.code, str(error))
 
     def suspend(self) -> None:
-        """Buffer all further frames until `resume`. The listener calls this to limit its work per turn."""
+        """Buffer all further frames until `resume`. The listener uses this to limit its work per loop iteration."""
         self.is_suspended = True
 
     def resume(self, now_ms: Milliseconds) -> None:
@@ -198,7 +198,7 @@ class Connection(Generic[Head]):
             self.is_closing = True
             self.sender.send_control(frames.goaway(self.last_stream_id, frames.NO_ERROR, b"shutting down"))
 
-    # Responses. After the end of a stream they are dropped.
+    # Methods that send a response. They do nothing if the stream has already ended.
 
     def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response: headers, one message, trailers."""
@@ -326,7 +326,8 @@ class Connection(Generic[Head]):
         if self._block is None or self._block[0] != stream_id:
             raise Http2Error(frames.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         if len(payload) < 1024:
-            self._flood_guard.spend_idle(1)  # Charge for a header block that comes in many small frames.
+            # Small frames count against the rate limit, so that a peer cannot send a header block in countless pieces.
+            self._flood_guard.spend_idle(1)
         block = self._block[2] + payload
         if len(block) > HEADER_BLOCK_BYTES_MAX:
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "the header block is too large")
@@ -406,7 +407,8 @@ class Connection(Generic[Head]):
         if flags & ACK:
             self._flood_guard.spend_idle(1)
             return
-        # A changed initial window visits all queued streams, so its cost grows with them.
+        # Changing the initial window size loops over all streams with queued data, so the charge grows with their
+        # number.
         self._flood_guard.spend_idle(1 + self.sender.queued_streams // 32)
         # The ACK must precede the data that a larger window releases.
         self.sender.send_control(frames.frame(SETTINGS, ACK, 0))
@@ -415,7 +417,9 @@ class Connection(Generic[Head]):
             if number == frames.INITIAL_WINDOW_SIZE:
                 if value > WINDOW_BYTES_MAX:
                     raise Http2Error(frames.FLOW_CONTROL_ERROR, "the initial window is too large")
-                window_bytes = value  # It is applied once below, because each change visits all queued streams.
+                # Only the last value is applied, after this loop, because each change visits all streams with queued
+                # data.
+                window_bytes = value
             elif number == frames.MAX_FRAME_SIZE:
                 if not FRAME_BYTES_MAX <= value < 2**24:
                     raise Http2Error(frames.PROTOCOL_ERROR, "invalid MAX_FRAME_SIZE")
@@ -459,7 +463,8 @@ class Connection(Generic[Head]):
         raise Http2Error(frames.PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._flood_guard.spend_idle(1)  # the client opens no further streams; open ones continue
+        # A client's GOAWAY needs no action: it opens no further streams, and the open ones continue.
+        self._flood_guard.spend_idle(1)
 
 
 def first_frames(streams_max: int) -> bytes:

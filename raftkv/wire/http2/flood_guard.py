@@ -20,7 +20,7 @@ from raftkv.wire.http2.limits import (
 )
 
 EARNED_BY_REQUEST: Final = 4
-EARNED_BY_RESPONSE: Final = 4  # A response also earns one frame per KiB.
+EARNED_BY_RESPONSE: Final = 4  # Each response exempts this many frames from the rate limit, plus one per KiB.
 _EARNED_MAX: Final = 65_536
 
 
@@ -78,13 +78,15 @@ class FloodGuard:
 
     def __init__(self, ping_interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
         self.now_ms: Milliseconds = 0  # time of the current `receive`
-        self.earned = 0  # frames earned by requests and responses, added by the connection
+        # The number of frames that are exempt from the rate limit. The connection adds to it for each request and
+        # response.
+        self.earned = 0
         self._pings = PingRule(ping_interval_ms_min)
         self._resets = TokenBucket(RESETS_BURST, RESETS_PER_SECOND)
         self._idle_frames = TokenBucket(IDLE_FRAMES_BURST, IDLE_FRAMES_PER_SECOND)
 
     def spend_frame(self) -> None:
-        """Charge a frame that may belong to a request or a response. Earned credit is used first."""
+        """Count a frame that may accompany a request or a response. It uses up `earned` first, then the rate limit."""
         if self.earned > 0:
             self.earned = min(self.earned, _EARNED_MAX) - 1
         else:

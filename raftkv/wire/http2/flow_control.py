@@ -152,7 +152,10 @@ class Sender:
         return self._queued.get(stream_id)
 
     def change_initial_window(self, size_bytes: int) -> None:
-        """Apply the peer's setting, to open streams too (6.9.2). Visits all queued streams."""
+        """Apply the peer's new initial window size, also to open streams (RFC 9113, 6.9.2).
+
+        This loops over all streams with queued data.
+        """
         self.initial_window_bytes = size_bytes
         for stream in self._queued.values():
             if stream.send_extra + size_bytes > 0:

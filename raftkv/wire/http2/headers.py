@@ -48,7 +48,7 @@ class HeaderDecoder(Generic[Head]):
         self._cache_bytes = 0
 
     def decode(self, block: bytes) -> Head:
-        """The interpreted block. Raises HeaderError."""
+        """Decode a header block, and return what `interpret` makes of its fields. Raises HeaderError."""
         known = self._cache.get(block)
         if known is not None:
             return known
@@ -176,7 +176,8 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
             raise HeaderError("invalid Huffman code") from error
         if length < 64:  # Short strings are mostly field names, which repeat.
             if len(_strings) >= _CACHED_STRINGS_MAX:
-                _strings.clear()  # The cache is shared, so one client must not fill it permanently.
+                # All connections share the cache. Clearing it keeps one client's strings from occupying it forever.
+                _strings.clear()
             _strings[raw] = text
     return text, position
 
@@ -200,4 +201,5 @@ def _prefixed(text: bytes) -> bytes:
 
 
 STATUS_200: Final = b"\x88"  # field 8 of the static table
-NO_TABLE: Final = b"\x20"  # a dynamic table of size 0, in front of the fields of a block (RFC 7541, 6.3)
+# This byte sets the dynamic table's size to 0. It must precede the fields of a block (RFC 7541, 6.3).
+NO_TABLE: Final = b"\x20"

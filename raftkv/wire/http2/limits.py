@@ -9,7 +9,9 @@ RESETS_BURST: Final = 4096  # a client whose deadlines all pass together resets 
 RESETS_PER_SECOND: Final = 512
 IDLE_FRAMES_BURST: Final = 1024
 IDLE_FRAMES_PER_SECOND: Final = 128
-PING_INTERVAL_MS_MIN: Final = 5_000  # As in etcd. On an idle connection, more frequent pings count as strikes.
+# As in etcd, a ping on an idle connection is a violation if it comes sooner than this after the previous ping. More
+# than PING_STRIKES_MAX violations end the connection.
+PING_INTERVAL_MS_MIN: Final = 5_000
 PING_STRIKES_MAX: Final = 2
 
 

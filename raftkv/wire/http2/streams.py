@@ -14,8 +14,8 @@ class Stream:
     context: Any = None
     end_stream_received: bool = False  # the client sends nothing more
     is_done: bool = False  # the response is complete, or the stream was reset
-    # The send window minus the initial window, which the client can change for all streams at once. Negative after data
-    # was sent.
+    # The stream's send window is the initial window size plus this value, which sending data can make negative. Only
+    # the difference is stored, because the client can change the initial size for all streams at once.
     send_extra: int = 0
     queue: deque[memoryview] | None = None  # data that waits for the window
     queued_bytes: int = 0
