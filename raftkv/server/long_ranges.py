@@ -1,4 +1,4 @@
-"""Warms this member's indexes for long ranges that clients list on other members, such as the jobs of a queue.
+"""Warms this member's indexes for large key ranges that clients list on other members, such as the jobs of a queue.
 
 A member scans a whole range when it is first asked for its count or its creation order (store/mvcc/creation_order.py
 and key_counts.py). That takes seconds for a million keys. So the members ask each other which long ranges they have
@@ -23,7 +23,7 @@ INTERVAL_S: Final = 10.0
 
 
 class LongRanges:
-    """Scans the long ranges that `ask_others` reports from the other members."""
+    """Builds local indexes for the large key ranges that other members have indexed. `ask_others` lists those."""
 
     def __init__(self, api: LocalApi, ask_others: Callable[[], Awaitable[Sequence[KeptRange]]]) -> None:
         self._api = api
@@ -54,7 +54,10 @@ class LongRanges:
             self._task, self._next_at = None, asyncio.get_running_loop().time() + INTERVAL_S
 
     async def _read(self, wanted: KeptRange) -> None:
-        """Read the range as a client would. Such reads interleave with other work, and a retry resumes the scan."""
+        """Build the range's indexes by sending the reads that a client would send.
+
+        Such reads scan in steps, so other work continues meanwhile. A retry resumes an unfinished scan.
+        """
         start, end = wanted.start, wanted.end or b"\0"
         count = builders.range_(start, end)
         count[1] |= SERIALIZABLE | COUNT_ONLY
@@ -66,7 +69,10 @@ class LongRanges:
 
 
 def _should_add(wanted: KeptRange, kept: Sequence[KeptRange]) -> bool:
-    """Whether the range lacks an index here and fits. If it evicted another, members would swap ranges forever."""
+    """Whether this member should index the range: it has no complete index for it yet, and one would fit.
+
+    The new index must not evict another one. Otherwise the members would keep copying evicted ranges from each other.
+    """
     sizes = [wanted.keys]
     for own in kept:
         if (own.start, own.end) == (wanted.start, wanted.end):

@@ -3,8 +3,8 @@
 It stops serving, but its process does not end. Its open store may be the last copy of the data, and a supervisor would
 start it again on an empty directory. So it saves the store as a backup file, and then waits for an operator.
 
-The file is written to the path of the data directory, the one place known to be writable and large enough. There it
-also keeps the next start from mistaking the directory for a new one (storage/foreign_content.py).
+The backup is written to the path of the data directory, the one place known to be writable and large enough. A backup
+there also stops the next start from treating the directory as that of a new member (storage/foreign_content.py).
 """
 
 import asyncio
@@ -64,8 +64,8 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
 async def _try_to_save(member: Member) -> tuple[str, Path | None]:
     """Returns the outcome for the operator, and the file if one was saved."""
     if member.directory_watch.is_moved:
-        # A new directory at the old path would obstruct moving the directory back. If the moved directory is deleted
-        # later, the data is saved then.
+        # Save nothing: that would create a directory at the old path, which would be in the way when the operator moves
+        # the original back. If the moved directory is deleted later, the data is saved then.
         return f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member", None
     storage = member.storage
     if not storage.store.cluster_id or member.raft.lacks_store or storage.is_replacing:
@@ -92,7 +92,7 @@ async def _commit(member: Member) -> None:
         try:
             await loop.run_in_executor(storage.commit_thread, job.run)
         except NoSpace:
-            store.finish_commit(job)  # the next attempt gets the same job
+            store.finish_commit(job)  # After a failed commit, the next `start_commit` returns the same job again.
             raise
         store.finish_commit(job)
 

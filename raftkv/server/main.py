@@ -54,8 +54,8 @@ log = logging.getLogger("raftkv")
 SWITCH_INTERVAL_SECONDS = 0.0005
 GC_THRESHOLDS = (50_000, 20, 100)
 FULL_DISK_RETRY_SECONDS = 1.0
-# Closing a terminal sends SIGHUP, so it stops a member that runs in one. For a daemon, SIGHUP means "reload". Members
-# reload their files automatically and ignore it.
+# SIGHUP stops a member only if it runs in a terminal, because closing the terminal sends it. For a daemon, SIGHUP
+# usually means "reload". A member reloads its files automatically, so as a daemon it ignores the signal.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
 # The time for transferring leadership and finishing requests. A shutdown may take 5 s; closing and syncing use the
 # rest.
@@ -144,7 +144,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
     """Run the member until the process exits here. Raises RaftKVError if it cannot start."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR2, cycle_level)
-    # Other threads release the GIL after this time. By default, the event loop would wait 5 ms for it.
+    # Shorten the time for which another thread can keep the GIL while the event loop waits. The default is 5 ms.
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     # The first name lookup starts libuv's threads. It is done now, because libuv aborts the process if it cannot start
     # them later.
@@ -172,7 +172,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         ends.append(member.second_cluster)
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        # A deleted file causes all kinds of errors. Self-repair must not mistake them for damage.
+        # If the member's files were deleted, any error may follow. Self-repair must not treat that as corruption.
         if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was
             # acknowledged.
@@ -191,8 +191,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             await hold_data(member, stopped)
             _exit(1)
         if member.second_cluster.done() and not stopped.done():
-            # The process does not exit. A supervisor would restart it, and it would then serve as soon as the other
-            # cluster is down.
+            # Another cluster with the same name was found, so this member stays up without serving. If it exited, a
+            # supervisor would restart it, and it would start serving whenever the other cluster is down.
             log.error("%s", member.second_cluster.result())
             async with Standby(config, member.tls.get("client"), member.second_cluster.result()):
                 await stopped
@@ -201,13 +201,17 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
-        # The loop also restarts a removed member, because it may have been added again while it was down.
+        # A member that was removed also goes through the loop again. An operator may have added it back while it was
+        # down, and `prepare_membership` checks that.
         if member.rejected.done():
             forget_membership(directory, membership)
 
 
 def _close_and_exit(directory: DataDirectory) -> NoReturn:
-    """Exit once everything else is closed and durable. Closing the loop could wait 10 s for a running name lookup."""
+    """Release the data directory and exit. Everything else must already be closed and durable.
+
+    The event loop is not closed, because that could wait 10 s for a running DNS lookup.
+    """
     directory.close()
     _exit(0)
 
@@ -219,7 +223,7 @@ async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
 
 
 async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:
-    """Open the member. If it has data, wait for space on a disk that is too full to open it."""
+    """Open the member's log and store. If it has data and the disk is too full to open it, wait for free space."""
     # Each member needs its own random seed. Members with the same election timeouts would split the vote.
     source = random.Random(secrets.randbits(128))
     said, store_damage = "", take_store_damage()
@@ -236,7 +240,7 @@ async def _open(config: DaemonConfig, membership: Membership, directory: DataDir
 
 
 def _tune_garbage_collection() -> None:
-    """Objects loaded so far stay alive: exclude them from collection, and collect the rest less often than usual."""
+    """Exclude the objects created so far from garbage collection, as they stay alive. Collect new ones less often."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

@@ -42,15 +42,16 @@ def answer_bytes(command: Command) -> int:
 
 
 class AdminRequest(NamedTuple):
-    """One command of HANDLERS. `timeout_ms` is 0 for no timeout. `is_abandoned` tells whether the client is gone."""
+    """One admin request. `timeout_ms` is 0 for no timeout. `is_abandoned()` is true if the client has left."""
 
     command: Command
     timeout_ms: Milliseconds
     done: Done
     caller: Caller
     is_abandoned: Callable[[], bool]
-    # Unlike `is_abandoned`, this check stays valid after the answer. It shows when the client of an open backup has
-    # disconnected. The etcd API does not set it, because its snapshot stream closes the backup itself.
+    # Unlike `is_abandoned`, this function may still be called after the request is answered. It is used to notice that
+    # a client has disconnected while its backup is open. The etcd API keeps the default, because its snapshot stream
+    # closes the backup itself.
     is_disconnected: Callable[[], bool] = lambda: False
 
 
@@ -126,7 +127,7 @@ def _open_backup(api: LocalApi, request: AdminRequest) -> None:
         except Overloaded as error:
             request.done(failure(error))
         else:
-            # Clients that send no options expect no reports of progress.
+            # The options are the command's second item. A client that omits them expects no progress reports.
             _await_copy(api, request, backup_id, deadline_ms, reports_progress=len(command) == 2)
 
     api.service.confirm_backup(begin, stale=is_stale)

@@ -1,8 +1,8 @@
 """Which requests get a line in the audit trail, and what the line says.
 
-The member that the client is connected to writes the line when it has the answer. Only that member knows the address,
-and neither forwarding nor a replay of the log passes here. Every write and every admin request is either in AUDITED or
-in NOT_AUDITED. A Row names the items that are shown, so a password hash cannot get into a line by accident.
+The member that the client is connected to writes the line when it has the answer, because only it knows the client's
+address. Forwarded requests and log replay bypass this module. Every write and every admin request is either in AUDITED
+or in NOT_AUDITED. A Row lists the command fields to show, so a password hash cannot get into a line by accident.
 """
 
 from collections import OrderedDict
@@ -49,10 +49,10 @@ AUDITED: Final[dict[int, Row]] = {
     pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
     pools.POOL_CONFIGURE: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_DELETE: Row("pool.delete", 2),
-    # Only the release of another user's request is audited.
+    # A release is audited only if it ends a pool request that belongs to another user.
     pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),
-    # Only a transaction that breaks a lock is audited. The positions refer to [TXN, key, token], which `begin` builds
-    # from the transaction.
+    # A transaction is audited only if it breaks a lock, that is, deletes the holder's key by force. `begin` reduces it
+    # to [TXN, key, fencing token], and the positions in this Row refer to that list.
     commands.TXN: Row("lock.break", 1, {"token": 2}),
     commands.LIMITS_SET: Row("limits.set", 0, {"limits": 2}),
     commands.COMPACT: Row("compact", 2),
@@ -98,12 +98,12 @@ _answered: Final[OrderedDict[tuple[bytes, int], int]] = OrderedDict()
 
 
 def begin(service: Service, command: Command, caller: Caller, session: bytes | None = None) -> OnAnswer | None:
-    """The function to call with the answer to a valid command; None if the command gets no line."""
+    """The function to call with the answer to a valid command; None if the command gets no audit line."""
     operation = command[0]
     if operation not in AUDITED or caller.user == MEMBER_USER:
         return None
     if operation == TXN:
-        # Over etcd's API, raftkv's client wraps the transaction in an outer one, as its only operation.
+        # When raftkv's client uses the etcd API, it sends the transaction as the only operation of an outer one.
         is_wrapped = len(command[3]) == 1 and command[3][0][0] == TXN
         hold = broken_hold(command[3][0] if is_wrapped else command)
         if hold is None:
@@ -116,7 +116,10 @@ def begin(service: Service, command: Command, caller: Caller, session: bytes | N
 
 
 def _unwrap(on_answer: OnAnswer, answer: Answer) -> None:
-    """Pass on the answer of the inner transaction. A failed outer comparison means a retry, which is skipped."""
+    """Pass the answer of the wrapped (inner) transaction to `on_answer`.
+
+    If the outer comparison failed, the inner transaction did not run and the client retries. That gets no audit line.
+    """
     if answer[0] != OK:
         on_answer(answer)
     elif answer[2]:
@@ -147,12 +150,12 @@ def finish(pending: dict[int, OnAnswer], answered: Sequence[Command], answers: S
 def refused(command: Command, caller: Caller, error: RaftKVError) -> None:
     """Audit a command that is refused before it is submitted. The command may be malformed."""
     if command[0] in AUDITED and command[0] not in (TXN, pools.POOL_RELEASE):
-        # In a malformed command, any item may be a password.
+        # Only the operation of a malformed command is logged, because any of its other fields may be a password.
         record(command[:1] if error.code == "invalid_request" else command, caller, failure(error))
 
 
 def record(command: Command, caller: Caller, answer: Answer) -> None:
-    """Write the line for a command of AUDITED."""
+    """Write the audit line for a command that is listed in AUDITED."""
     if answer[0] == OK:
         has_ended_before = command[0] == TXN and not answer[2]
         outcome, reason = (audit_log.REFUSED, "not_held") if has_ended_before else (audit_log.DONE, "")
@@ -165,7 +168,7 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
     row = AUDITED[command[0]]
     subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
     if command[0] == protocol.MOVE_LEADER and not subject and answer[0] == OK and answer[1]["leader"]:
-        subject = answer[1]["leader"]["name"]  # the leader has chosen its successor
+        subject = answer[1]["leader"]["name"]  # The request named no target, so show the new leader.
     details = {name: _plain(command[place]) for name, place in row.details.items() if place < len(command)}
     for name, value in details.items():
         if name in _WORDS and type(value) is int:

@@ -15,7 +15,9 @@ from raftkv.server.replica.watch_service import Batch
 from raftkv.wire import builders
 from raftkv.wire.identity import Caller
 
-BATCHES_MAX: Final = 64  # At most this many batches wait for the coroutine. Further events stay in the store's history.
+# At most this many event batches are buffered for the coroutine. Further events stay in the store's history until the
+# coroutine has emptied the buffer.
+BATCHES_MAX: Final = 64
 
 
 class WatchInterrupted(Exception):
@@ -27,7 +29,10 @@ class WatchInterrupted(Exception):
 
 
 class EventWaiter:
-    """Watches that end with the `async with` block. Everything runs in the thread of the event loop."""
+    """Opens watches and waits for their events. Leaving the `async with` block closes the watches.
+
+    Everything runs in the thread of the event loop.
+    """
 
     def __init__(self, api: LocalApi, caller: Caller) -> None:
         self._api = api

@@ -7,7 +7,8 @@ from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import SHARE_PERCENT, Tally
 
-# A limit is reported from this usage on. Below it, no user is refused for using too large a part of the limit.
+# A limit is reported once this percentage of it is in use. It is also the lowest usage at which a single user can be
+# refused for taking too much of the limit (store/tally.py).
 NOTICE_PERCENT: Final = SHARE_PERCENT
 ROLES_SHOWN_MAX: Final = 10
 
@@ -59,7 +60,7 @@ def near_limits(store: Store, *, shows_names: bool) -> list[tuple[str, str]]:
     Roles and users are named only with `shows_names`.
     """
     found = [_limit_notice(use, shows_names) for use in use_of_limits(store) if _is_near(use)]
-    # An unused quota of 0 is a deliberate ban, so it is not reported.
+    # A quota of 0 is always full, but it is a deliberate ban. So it is not reported while the role uses nothing.
     roles = [use for use in use_of_roles(store) if use.used and _is_near(use)]
     found += [_role_notice(use, shows_names) for use in roles[:ROLES_SHOWN_MAX]]
     if len(roles) > ROLES_SHOWN_MAX:

@@ -23,11 +23,12 @@ from raftkv.wire.validate import validate
 
 CHANGE_TIMEOUT_MS: Final = 10_000  # The timeout of `change_members`.
 
-_NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these out without a log entry for the command
+# The leader executes these commands without appending the command itself to the log.
+_NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}
 
 
 class LocalApi:
-    """One member, for the code that runs in its process. Everything runs in the thread of the event loop."""
+    """The interface through which code in the server process uses the member. It runs in the event loop's thread."""
 
     def __init__(self, member: Member, view: MemberStatusView, usage: Usage, request_timeout_ms: Milliseconds) -> None:
         """`request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one."""
@@ -46,7 +47,10 @@ class LocalApi:
 
     @property
     def limits(self) -> Limits:
-        """The current limits, as loose as any protocol allows. A stricter protocol checks its own limits."""
+        """The current limits. Where the client protocols differ, this has the most permissive value.
+
+        A protocol with a stricter limit checks that limit itself.
+        """
         return self.service.limits_in_force.any_protocol
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
@@ -67,7 +71,8 @@ class LocalApi:
     async def change_members(self, wanted: Any, caller: Caller) -> Answer:
         """Apply the membership change `wanted` (the argument of CHANGE_MEMBERS). A follower does not forward it.
 
-        The caller checks the permission. A refusal is returned as a failure. Raises InvalidRequest for a bad mapping.
+        This method does not check permissions. If the change is refused, it returns a failure answer. Raises
+        InvalidRequest if `wanted` is malformed.
         """
         waiter = AnswerWaiter()
 
@@ -100,7 +105,10 @@ class LocalApi:
         return min(client_timeout_ms or self.request_timeout_ms, self.request_timeout_ms)
 
     def end_waits(self) -> None:
-        """End the calls that wait for an event. Call it early in a shutdown, so their clean-up reaches the leader."""
+        """End all calls that wait for a watch event, with the error ShuttingDown.
+
+        Call it early in a shutdown, while the clean-up writes of those calls can still reach the leader.
+        """
         self.is_stopping = True
         for end in tuple(self.on_stop):
             end(ShuttingDown())
@@ -117,7 +125,7 @@ def check_command(command: Command, limits: Limits) -> None:
 
 
 class _PatientWaiter(AnswerWaiter):
-    """An AnswerWaiter that retries its command once a leader is known, if there was none.
+    """An AnswerWaiter for which "no leader" is not final: it resubmits the command once a leader is known.
 
     `on_answer` is called even if the client has gone.
     """

@@ -3,7 +3,7 @@
 A member asks over its peer connections. Those need no login, so this works with any setup of TLS and users. A member
 asks only while the console is in use, and once after its start. A member of an older version refuses the request, which
 still shows that it is running. Members use the same requests to compare their stores regularly (storage/comparison.py),
-and to tell each other which long ranges clients list (long_ranges.py).
+and to tell each other which large key ranges clients list (long_ranges.py).
 """
 
 import asyncio
@@ -30,7 +30,8 @@ FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers",
 # `collect` waits this long for the other members. For a member that has not answered by then, it returns the last
 # report.
 PATIENCE_S: Final = 0.2
-FIRST_PATIENCE_S: Final = 0.7  # This replaces PATIENCE_S when the last report of a member is too old.
+# `collect` waits this long instead if some member's last report is missing or older than REPORT_AGE_S_MAX.
+FIRST_PATIENCE_S: Final = 0.7
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
 WRITERS_MAX: Final = 100  # The most writers in one report.
@@ -140,11 +141,11 @@ class MemberReports:
         return (piece[0], piece[1]) if isinstance(piece, list) else None
 
     async def write_rates_of_others(self) -> list[WriteRate]:
-        """The write rates of the other members' clients. Members that are down, slow or too old are left out."""
+        """The write rates of the other members' clients. Omits members that are down, slow or run an older version."""
         return [WriteRate(*row) for row in await self._rows_of_others(WRITERS)]
 
     async def long_ranges_of_others(self) -> list[KeptRange]:
-        """The long ranges that other members keep sorted by create revision. Members that fail are left out."""
+        """The large key ranges that other members keep sorted by create revision. Failing members are left out."""
         return [KeptRange(*row) for row in await self._rows_of_others(RANGES)]
 
     async def _rows_of_others(self, question: str) -> list[Any]:
@@ -168,7 +169,10 @@ class MemberReports:
         return (await waiting.answer())[1]
 
     async def _read_times(self) -> None:
-        """Learn from another member when the revisions from before this process started were applied."""
+        """Fetch from another member the times at which past revisions were applied.
+
+        This process knows those times only for the revisions since its own start.
+        """
         own_id = self._view.header_ids[1]
         for member in [member["id"] for member in self._view.members() if member["id"] != own_id]:
             try:

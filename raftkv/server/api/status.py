@@ -67,8 +67,9 @@ class HealthCheckStats:
     def __init__(self) -> None:
         self.healthy = 0  # The number of healthy answers of /health.
         self.unhealthy = 0
-        self.results: dict[tuple[str, str], bool] = {}  # the latest result by kind and name
-        self.counts: dict[tuple[str, str, bool], int] = {}  # by kind, name and result
+        # The latest result of each check, keyed by its kind (livez or readyz) and its name.
+        self.results: dict[tuple[str, str], bool] = {}
+        self.counts: dict[tuple[str, str, bool], int] = {}  # How often each check has had each result.
 
     def note(self, kind: str, name: str, good: bool) -> None:
         self.results[kind, name] = good
@@ -156,14 +157,14 @@ class MemberStatusView:
         return [KeptRange(each.start, each.end, len(each), each.resume is None) for each in ranges]
 
     async def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None]:
-        """The next keys from `start` on, in no order, and the key to continue at (None at the end).
+        """One page of keys from `start` on, unsorted, and the key at which the next page starts (None at the end).
 
-        It takes a few ms.
+        One call takes a few milliseconds.
         """
         return (await self._readable_store()).list_keys(start, KEYS_LISTED_MAX)
 
     async def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
-        """The last events of a key (Mvcc.events_of)."""
+        """The key's latest changes as (revision, record), newest first. The record is None for a deletion."""
         return (await self._readable_store()).events_of(key, events_max)
 
     async def has_key(self, key: bytes) -> bool:
@@ -186,17 +187,19 @@ class MemberStatusView:
         return self._raft.leader != NO_NODE
 
     def status(self, *, shows_names: bool = False) -> dict[str, Any]:
-        """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds.
+        """This member's row of `raftkv status`.
 
-        With `shows_names`, it names the roles and users that are near a limit.
+        The indexes in it are Raft log indexes. `db_size_bytes` is the size of the data in the store.
+
+        With `shows_names`, the row names the roles and users that are near a limit.
         """
         status, no_store = self._full_status(), self._service.no_store
         if no_store is None:
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]
-        # Error details are hidden, except before the cluster's first election. No users exist then, and only the
-        # details explain why no leader is elected.
+        # Without a store nobody can log in, so the status is public and omits error details. The exception is a new
+        # cluster before its first election: it has no users yet, and only the details explain why it has no leader.
         if no_store is not NoStore.FOUNDING or self.knows_leader:
             errors = list(dict.fromkeys(map(_without_details, errors)))
         return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
@@ -418,7 +421,7 @@ class MemberStatusView:
         }
 
     def members(self) -> list[dict[str, Any]]:
-        """Every member with addresses, version and vote.
+        """Every member with its addresses, its version, and whether it is a voter or a learner.
 
         A member that is neither voter nor learner is recorded in the store, but not in the Raft configuration yet.
         """

@@ -33,7 +33,7 @@ REUSE_FOR_METRICS: Final = 60, 100
 
 
 class Usage:
-    """The report on space and writers of one member."""
+    """Builds one member's usage report: which key prefixes take the most space, and which clients write the most."""
 
     def __init__(self, member: Member, rates_of_others: Callable[[], Awaitable[list[WriteRate]]]) -> None:
         self._member = member
@@ -49,7 +49,7 @@ class Usage:
         self._compactions_logged = 0
 
     def tick(self) -> None:
-        """Update the write rates, and log when history was shortened. Call it several times a second."""
+        """Update the write rates, and log compactions forced by the storage quota. Call it several times a second."""
         service, store = self._member.service, self._member.storage.store
         service.writers.tick(self._loop.time())
         compactions = service.space.compactions - self._compactions_logged
@@ -71,7 +71,10 @@ class Usage:
         self._spawn(run())
 
     async def report(self, caller: Caller) -> dict[str, Any]:
-        """What `Client.usage` returns. A user without the role root gets only its own prefixes and its own writes."""
+        """Build the report that `Client.usage` returns.
+
+        A user without the root role sees only the prefixes that it may read, and only its own writes.
+        """
         self._count_unless_recent(*REUSE_FOR_PEOPLE)
         rates = add_rates(await self._rates_of_others() + self._member.service.writers.rates())
         if self._counting is not None:
@@ -114,7 +117,8 @@ class Usage:
             service.access.check(command, *caller)
         except RaftKVError:
             return False
-        return service.no_store is None  # without a store, it is unknown whether there are users
+        # A member without a store cannot know whether authentication is on, so it denies access.
+        return service.no_store is None
 
     def _count_unless_recent(self, seconds: float, durations: int) -> None:
         store = self._member.storage.store

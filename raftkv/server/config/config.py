@@ -30,7 +30,8 @@ FILE_BYTES_MAX = 1 << 20
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
 
 _SHOWN_CHARACTERS_MAX = 200
-# What Kubernetes sets in every pod for a service whose name begins with "etcd", as NAME=VALUE.
+# Kubernetes sets environment variables in every pod for each service. For a service named "etcd...", they look like
+# etcd settings. This pattern recognizes them, in the form NAME=VALUE.
 _SERVICE_LINK = r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=)"
 
 
@@ -48,7 +49,7 @@ class DaemonConfig:
     listen_metrics: tuple[str, ...]  # empty when it was not given
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
     join: tuple[str, ...]  # client addresses; empty when it was not given
-    found_without: tuple[str, ...]  # names of members
+    found_without: tuple[str, ...]  # The initial members that bootstrapping the cluster does not wait for.
     join_user: str | None = field(repr=False)
     cert_file: str | None
     key_file: str | None
@@ -157,7 +158,10 @@ def ignored_etcd_variables(environment: Mapping[str, str]) -> list[str]:
 
 
 def _find_file(flags: Mapping[str, Any], environment: Mapping[str, str], directory: Path) -> tuple[Path | None, str]:
-    """The file and its source for messages. A file that was named explicitly must exist."""
+    """The configuration file's path, and where that path came from (for error messages).
+
+    A file that was named explicitly must exist.
+    """
     if flags.get("config") is not None:
         return Path(flags["config"]), "--config"
     if environment.get(CONFIG_VARIABLE):
@@ -227,7 +231,7 @@ def _read(setting: Setting, given: _Given) -> Any:
         raise ConfigError(f"{_label(setting, given)}: {error}{shown}") from None
 
 
-# Checks of several values.
+# Checks that involve more than one setting.
 
 
 def _fill_advertised(values: dict[str, Any], given: Mapping[str, _Given]) -> None:
@@ -237,7 +241,7 @@ def _fill_advertised(values: dict[str, Any], given: Mapping[str, _Given]) -> Non
     for name, listen in (("advertise", "listen"), ("advertise_peer", "listen_peer")):
         setting = BY_NAME[name]
         if values[name] is None:
-            # A loopback address leads a program on another machine to the wrong member, so it is the last choice.
+            # Prefer a non-loopback address. A client on another machine would reach its own host through loopback.
             address = min(values[listen], key=_is_loopback)
             if _is_wildcard(address):
                 raise ConfigError(
@@ -270,7 +274,7 @@ def _check_together(values: Mapping[str, Any], given: Mapping[str, _Given]) -> N
 
 
 def _check_tls(values: Mapping[str, Any], label: Callable[[str], str], port: str) -> None:
-    """Certificate and key are needed together, and the other settings need them."""
+    """Check that a port's certificate and key are set together. Its other TLS settings require both."""
     cert, key, ca, asks = f"{port}cert_file", f"{port}key_file", f"{port}trusted_ca_file", f"{port}client_cert_auth"
     if (values[cert] is None) != (values[key] is None):
         given, missing = (cert, key) if values[key] is None else (key, cert)

@@ -1,9 +1,9 @@
 """Every setting of `raftkv serve` in one table: name, parser, default, help text.
 
 Flags, environment variables, the file, `--help` and docs/reference/configuration.md (a test compares it) follow from
-this table. A reader gets a typed value from the file, or text from a flag or variable. It raises ValueError with the
-requirement only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing heavy is
-imported here, because the command line loads this module for its help.
+this table. A parser (`read_*`) gets a typed value from the file, or text from a flag or variable. It raises ValueError
+with the requirement only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing
+heavy is imported here, because the command line loads this module for its help.
 """
 
 import re
@@ -37,7 +37,7 @@ class Setting:
     read: Callable[[Any], Any]
     default: Any  # None if the setting is required, or is derived from others as `help` says.
     help: str
-    value_name: str = ""  # The placeholder in --help, if it does not follow from `read`.
+    value_name: str = ""  # The value's placeholder in --help. If empty, it is chosen by the parser `read`.
 
     @property
     def metavar(self) -> str:
@@ -53,11 +53,11 @@ class Setting:
 
     @property
     def is_secret(self) -> bool:
-        """The value must not be in messages."""
+        """Whether the value contains a password, and so must not appear in messages."""
         return self.read is read_login
 
     def without_login(self, raw: Any) -> Any:
-        """The value for messages. An address may have been given with user and password."""
+        """The value as error messages show it: a user and password in an address are removed."""
         if self.read not in (read_address, read_addresses, read_members):
             return raw
         if isinstance(raw, list):
@@ -85,7 +85,7 @@ class Setting:
         return show_size(self.default) if "bytes" in self.name else str(self.default)
 
 
-# Readers.
+# Parsers: each one parses and checks the raw value of a setting.
 
 
 def read_name(raw: Any) -> str:
@@ -168,7 +168,7 @@ def read_switch(raw: Any) -> bool:
 
 
 def read_on_off(raw: Any) -> bool:
-    """A switch whose flag has a value: --self-repair off."""
+    """Parse a boolean setting whose flag takes a value, as in `--self-repair off`."""
     return read_switch(raw)
 
 
@@ -226,7 +226,7 @@ class OneOf:
         return raw.strip().lower()
 
 
-# The table.
+# The table of all settings.
 
 _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_name: "NAME",
@@ -237,7 +237,9 @@ _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_members: "N1=HOST:PORT,...",
     read_login: "NAME:PASSWORD",
     read_on_off: "on|off",
-    read_count: "MS",  # All other counts are limits, which have no flags.
+    # Every flag that `read_count` parses is in milliseconds. The other settings that it parses are limits, which have
+    # no flags.
+    read_count: "MS",
     read_heartbeat: "MS",
     read_rate: "SIZE",
     read_priority: "NUMBER",

@@ -44,7 +44,7 @@ class RouteCall:
 
     @property
     def limit(self) -> int:
-        """How many items a page has. Raises InvalidRequest."""
+        """The page size, from the query parameter `limit`. Raises InvalidRequest."""
         text = self.query.get("limit", str(PAGE_ITEMS))
         if not (text.isascii() and text.isdigit() and len(text) < 10 and 1 <= int(text) <= PAGE_ITEMS_MAX):
             raise InvalidRequest(f"limit must be a number from 1 to {PAGE_ITEMS_MAX}, not {text!r}")
@@ -60,7 +60,7 @@ class RouteCall:
         return self.console.reports.time_of(revision, time.time())
 
     async def count(self, *ranges: tuple[bytes, bytes]) -> int | None:
-        """The number of keys in these ranges; None while they are being counted."""
+        """The number of keys in these ranges; None if counting takes too long and continues in the background."""
 
         async def count() -> int:
             return sum([(await self.kv.range(*bounds, count_only=True)).count for bounds in ranges])

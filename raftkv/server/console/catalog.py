@@ -23,7 +23,8 @@ from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
 logger = logging.getLogger("raftkv.daemon.console.catalog")
 
-LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # The subjects of the console's events.
+# A browser can subscribe to the changes of one of these subjects (events.py).
+LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"
 
 LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
 
@@ -31,8 +32,8 @@ IDLE_S: Final = 120.0  # The names are kept for this long after the last request
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
-# The scan of a lease starts with only this many keys. That is enough to see whether they belong to a queue's finished
-# jobs, which can be numerous and are skipped.
+# The first read of the keys attached to a lease fetches only this many. That is enough to see whether they are the keys
+# of a queue's finished jobs. Those can be numerous, so the scan skips them.
 FIRST_KEYS: Final = 8
 
 # This matches the last path segment of a lock holder's or waiter's key: the lease id, a random number, and a suffix
@@ -42,10 +43,11 @@ _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 # This matches the prefix of a queue worker's keys, which otherwise look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-# Each queue has the keys NAME/bell (which wakes its workers) and NAME/n. If NAME/bell exists, the worker keys below
-# NAME are not taken for locks.
+# Each queue has the keys NAME/bell (which wakes its workers) and NAME/n. The keys of a queue's workers look like lock
+# keys. If NAME/bell exists, the catalog knows that they are not.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-# The key of a worker or of a drained machine (jobs/worker/). Its queue may never have had a job.
+# This matches the key that registers a worker or marks a machine as drained (jobs/worker/). Such a key reveals a queue
+# even if that queue has never had a job.
 _MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.drained/")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
@@ -61,16 +63,16 @@ class Name(NamedTuple):
 
     @property
     def prefix(self) -> bytes:
-        """What its keys start with."""
+        """The prefix of all keys of this lock, semaphore, barrier or queue."""
         return self.name + b"/"
 
 
 class Catalog:
-    """The names that are in use."""
+    """The sorted names of the locks, semaphores, barriers and queues that currently exist in the store."""
 
     def __init__(self, api: LocalApi) -> None:
         self._api = api
-        self._owners: dict[bytes, Name] = {}  # The name that each key belongs to.
+        self._owners: dict[bytes, Name] = {}  # The lock, semaphore, barrier or queue that each key belongs to.
         self._counts: dict[Name, int] = {}
         # The queues whose wake-up key NAME/bell was seen. That key is always seen before the keys of the queue's
         # workers.
@@ -83,7 +85,7 @@ class Catalog:
         self._search: asyncio.Task[None] | None = None
         self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}
         self._used_at = 0.0
-        self._listeners: dict[str, set[Listener]] = {}  # by subject
+        self._listeners: dict[str, set[Listener]] = {}  # The key is the subject: LOCKS, JOBS, POOLS or TRAINING.
 
     async def open(self, what: str) -> bool:
         """Keep the names up to date from now on. Returns whether the search for `what` (LOCKS or JOBS) is done."""
@@ -172,7 +174,7 @@ class Catalog:
             logger.exception("cannot find all locks and queues")
 
     async def _find_locks(self) -> None:
-        """Add the names of all keys that have a lease."""
+        """Find the locks, semaphores and barriers by scanning the keys that are attached to a lease."""
         async for keys in self._keys_named_after_leases():
             # A queue's own keys are added first, so that the keys of its workers are not mistaken for locks.
             workers = (_WORKER.fullmatch(key.rpartition(b"/")[0]) for key in keys)
@@ -185,7 +187,9 @@ class Catalog:
             await asyncio.sleep(0)
 
     async def _keys_named_after_leases(self) -> AsyncIterator[list[bytes]]:
-        """Yield the keys that contain the id of their lease, about KEYS_PER_STEP scanned keys at a time.
+        """Yield, in batches, the keys whose name contains the id of their lease, as lock keys do.
+
+        Each batch is the result of scanning about KEYS_PER_STEP keys.
 
         Leases may change between two batches.
         """

@@ -10,7 +10,7 @@ from raftkv.wire.commands import prefix_range_end
 
 
 async def list_(call: RouteCall) -> Json:
-    """The queues of the prefixes that the user may read, by prefix and name."""
+    """List the Celery queues under the key prefixes that the user may read, sorted by prefix and name."""
     limit, after = call.limit, call.after
     prefixes = await call.console.celery_prefixes.get()
     queues: list[CeleryQueue] = []
@@ -23,7 +23,7 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def show(call: RouteCall, queue_id: str) -> Json:
-    """One queue with its holders, and the `limit` messages that are held longest."""
+    """One queue, the workers that hold messages from it, and the `limit` messages that have been held longest."""
     prefix, _, name = from_id(queue_id).partition(b"/\0")
     found = await read_details(call.kv, prefix + b"/", name.decode(errors="replace"), call.limit)
     if found is None:

@@ -20,7 +20,7 @@ SERIES: Final = ("writes", "reads", "write_ms", "fsync_ms")
 _SECONDS_MAX: Final = STEP_S * STEPS_KEPT
 _VERB: Final = re.compile(r"(?:does|has|is|uses|was) ")
 _CURRENT_S: Final = 60
-DELAY_S: Final = 1  # Charts end this long ago, so that every member has recorded its last sample.
+DELAY_S: Final = 1  # Charts end this long before now, so that every member has already recorded the last sample shown.
 
 
 async def show(call: RouteCall) -> Json:

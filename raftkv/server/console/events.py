@@ -52,7 +52,7 @@ class _Source(Protocol):
 
 
 async def serve(console: ConsoleState, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Send events until the browser closes the connection. Raises a RaftKVError before the first one."""
+    """Send events until the browser closes the connection. Any RaftKVError is raised before the stream starts."""
     with _counted(console, caller.user):
         subject = request.query.get("of")
         source: _Source = (
@@ -85,7 +85,7 @@ def _counted(console: ConsoleState, user: str | None) -> Iterator[None]:
 
 
 async def _send(console: ConsoleState, request: web.BaseRequest, source: _Source) -> web.StreamResponse:
-    # The last header has nginx pass on each event at once.
+    # X-Accel-Buffering tells an nginx proxy to forward each event at once instead of buffering it.
     headers = {**HEADERS, **NOT_STORED, **SERVER, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
     response = web.StreamResponse(headers=headers)
     await response.prepare(request)
@@ -164,7 +164,7 @@ class _PrefixChanges:
             raise PermissionDenied()
         self._ranges = parts[:RANGES_MAX]
         self._commands = [builders.watch(*part) for part in self._ranges]
-        # The key is the watch's tag, which is the index of its command. The value is None while the watch opens.
+        # This maps a watch's tag (its index in `_commands`) to its watcher, or to None while it is being opened.
         self._watchers: dict[int, Any] = {}
         self._is_closed = self._is_lost = False
         self._changes: dict[bytes, tuple[str, Revision]] = {}
@@ -172,7 +172,7 @@ class _PrefixChanges:
         console.page_watches.add(self)
 
     def includes(self, key: bytes) -> int:
-        """How many of its watches include the key."""
+        """How many of this stream's open watches cover the key."""
         ranges = [self._ranges[tag] for tag, watcher in self._watchers.items() if watcher is not None]
         return sum(start <= key and (end == b"\0" or key < end) for start, end in ranges)
 

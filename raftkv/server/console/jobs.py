@@ -1,6 +1,7 @@
 """Job queues: their jobs by state, why one of them waits, and what can be done with it.
 
-A queue of `kv.queue` has items in place of jobs (queue_items.py). Both are listed together, and have the same routes.
+A plain queue (`kv.queue`) holds items instead of jobs (queue_items.py). Both kinds of queue appear in one list, and use
+the same routes.
 """
 
 import asyncio
@@ -106,10 +107,10 @@ async def _count_other_states(call: RouteCall, prefix: bytes) -> dict[str, int]:
 
 
 async def _snapshot(call: RouteCall, prefix: bytes) -> tuple[Listing, Snapshot]:
-    """The queue's listing, and a snapshot of its index by state.
+    """Return the object that lists the queue's jobs, and a snapshot of the queue's index of jobs by state.
 
-    Older clients change jobs without updating the index, so the snapshot may include many corrections. Saving those can
-    take long, and runs in the background.
+    Older clients change jobs without updating that index, so the snapshot corrects it in memory. Writing the
+    corrections back to the store can take long, so it runs in the background.
     """
     listing = Listing(JobTable(call.kv, prefix), may_write=call.console.api.view.knows_leader)
     snapshot = await listing.repair.snapshot()
@@ -130,8 +131,8 @@ async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
 async def show_queue(call: RouteCall, queue_id: str) -> Json:
     """One queue.
 
-    For a job queue, the answer also says whether it is paused, and which machines are set aside after repeated
-    failures.
+    For a job queue, the answer also says whether it is paused, and which machines it has stopped giving jobs to ("set
+    aside") after repeated failures.
     """
     name = _queue_of(queue_id)[1]
     found = await _queue(call, name)
@@ -190,14 +191,14 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
 
 
 class _Page:
-    """The jobs of one answer. It is full at its limit, or when its time is over."""
+    """Collects one page of jobs. The page is full when it has `limit` jobs, or when PAGE_S seconds have passed."""
 
     def __init__(self, limit: int, state: str | None, search: str) -> None:
         self.limit = limit
         self.state = state
         self.search = search
         self.rows: list[Json] = []
-        self._deadline = 0.0  # It is set when the first job is examined.
+        self._deadline = 0.0  # The page's time limit starts when the first job is examined.
 
     @property
     def is_full(self) -> bool:
@@ -205,7 +206,7 @@ class _Page:
 
     def add(self, document: KeyValue) -> None:
         """Add the job stored in this key-value if it matches the state filter and the search."""
-        # This substring test avoids unpacking most documents.
+        # A job in the wanted state contains the state's name. Testing for it avoids unpacking most documents.
         may_be_wanted = self.state is None or self.state.encode() in document.value
         self.add_job(_unpack(document) if may_be_wanted else None)
 
@@ -228,13 +229,13 @@ def _unpack(document: KeyValue) -> Job | None:
 
 
 async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
-    """Add queued or running jobs, by the index of that state. Returns where to continue."""
+    """Add queued or running jobs to the page, from the index of that state. Returns the cursor of the next page."""
     table = prefix + (QUEUED_TABLE if state == QUEUED else RUNNING_TABLE)
     start, end = max(table, call.after), prefix_range_end(table)
     while True:
         index = await call.kv.range(start, end, limit=DOCUMENTS_READ, keys_only=True, counted=False)
         for entry in index.kvs:
-            # In the index of queued jobs, the id follows the priority and the order number.
+            # A key in the index of queued jobs ends with PRIORITY/ORDER/ID.
             job_id = entry.key[len(table) :].split(b"/", 2)[-1]
             document = await call.kv.get_kv(prefix + DOCUMENT_TABLE + job_id)
             if document is not None:
@@ -254,7 +255,7 @@ def _cursor(number: bytes) -> int:
 
 
 async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
-    """Add the jobs in `state`, newest first, from the index by state.
+    """Add the jobs in `state` to the page, newest first, from the index by state.
 
     Returns the cursor of the next page. Raises TimeoutError.
     """
@@ -262,7 +263,7 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
     index = await call.console.within(
         ORDER_TIMEOUT_S, ("states", call.caller, prefix), partial(_snapshot, call, prefix)
     )
-    if index is None:  # The index is still catching up with the changes of older clients.
+    if index is None:  # The index is still being corrected for jobs that older clients have changed.
         if call.after:
             raise TimeoutError
         return await _newest(call, prefix, found)
@@ -277,7 +278,7 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
 
 
 async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
-    """Add jobs, the most recently submitted first. Returns the cursor of the next page.
+    """Add jobs to the page, the most recently submitted first. Returns the cursor of the next page.
 
     Raises TimeoutError while the member is still sorting the jobs by creation.
     """
@@ -285,8 +286,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # This is deliberately a plain read. Inside a transaction, the read would have to sort all jobs at once if the
-        # store changed while the member was still building its sorted index.
+        # This read is deliberately not in a transaction. The member builds its index by create revision in steps. If
+        # the store changed meanwhile, a transaction would have to sort all jobs in one step.
         return range_result(await call.kv._read(wanted, False, None))
 
     async def read_newest(limit: int, before: int) -> RangeResult:
@@ -297,16 +298,16 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
             raise TimeoutError
         return documents
 
-    # All jobs of a batch have the same create revision, so the whole batch must be read to sort it by order number. A
-    # page can end within a batch. The next page then reads that revision again.
+    # Jobs submitted in one batch share a create revision. The whole batch must be read to sort them by their order
+    # numbers. If a page ends within a batch, the next page reads that revision again.
     before = created + 1 if last_order else created
     while True:
         limit = min(found.limit, DOCUMENTS_READ) + 1
         documents = await read_newest(limit, before)
         if documents.more and not _complete_revisions(documents):
             documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        # No revision is complete only if another program has created more keys in one revision than a batch of jobs can
-        # have. The keys that were read are then used as they are.
+        # Even the larger read may end within its first revision. That happens only if another program has created more
+        # keys in one revision than a batch of jobs can have. The partial revision is then used as it is.
         complete = _complete_revisions(documents) or documents.kvs
         places = {(each.create_revision, order_of(each)): each for each in complete}
         for place in sorted(places, reverse=True):
@@ -320,7 +321,10 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
 
 
 def _complete_revisions(documents: RangeResult) -> Sequence[KeyValue]:
-    """The documents, without those of the last create revision if the limit may have cut that revision short."""
+    """The job documents of those create revisions that were read completely.
+
+    If the read stopped at its limit, documents of its last revision may be missing, so that revision is dropped.
+    """
     if not documents.more:
         return documents.kvs
     return [each for each in documents.kvs if each.create_revision != documents.kvs[-1].create_revision]
@@ -410,7 +414,7 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
         piece = await fetch_piece(call.kv, prefix, log, wanted)
     except LogUnavailable as error:
         return {"text": "", "next": offset, "skipped_bytes": 0, "is_growing": is_growing, "problem": str(error)}
-    # A character that is cut at the end is left for the next request.
+    # If the data ends within a UTF-8 character, the bytes of that character are left for the next request.
     decoder = getincrementaldecoder("utf-8")("backslashreplace")
     text = decoder.decode(piece.data, final=not is_growing)
     end = piece.end - len(decoder.getstate()[0])

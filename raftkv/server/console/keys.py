@@ -1,4 +1,4 @@
-"""Keys by prefix, in folders if wanted, and one key with its history, lease and watches."""
+"""Console routes that list keys by prefix, optionally as folders, and show a key's history, lease and watches."""
 
 from base64 import b64encode
 from typing import Final
@@ -23,7 +23,10 @@ FOLDER_KEYS: Final = 4
 
 
 async def list_(call: RouteCall) -> Json:
-    """The keys with a prefix. With a delimiter, those that share the text up to it are one folder."""
+    """List the keys with a prefix.
+
+    With a delimiter such as "/", keys that are equal up to the next delimiter are shown as one folder, as in S3.
+    """
     prefix, delimiter = from_id(call.query.get("prefix", "")), call.query.get("delimiter", "").encode()
     limit, end = call.limit, prefix_range_end(prefix)
     access = call.console.api.service.access
@@ -54,7 +57,7 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def _read(call: RouteCall, start: bytes, end: bytes, limit: int) -> RangeResult:
-    """The next keys, or fewer if their values are large (limits.range_reply_bytes_max)."""
+    """Read up to `limit` keys from `start` on; fewer if their values exceed limits.range_reply_bytes_max."""
     wanted = Range(start, end, limit=limit, counted=False)
     (found,) = ranges_of(await call.kv.txn().then(wanted).commit())
     return found

@@ -31,7 +31,8 @@ class ConsoleLoader:
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request that `serves` has accepted."""
         if self._console is None:
-            # The import takes too long for the event loop. Another request may have made the console meanwhile.
+            # The import would block the event loop, so it runs in a thread. Meanwhile another request may have created
+            # the console.
             module = await asyncio.to_thread(import_module, "raftkv.server.console.server")
             self._console = self._console or module.Console(self._api, self._reports)
         return await self._console.handle(request)

@@ -1,8 +1,8 @@
 """Locks, semaphores and double barriers: who holds them, since when, and who waits.
 
-An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version
-0.1 do not give election keys a suffix of their own, so their elections are shown as locks until a leader proclaims a
-new value. A gate barrier is not listed, because it is a single key that looks like any other.
+An election is stored as a lock: the holder is the leader, and the lock's owner text is the value that the leader
+proclaims. Clients of version 0.1 do not mark election keys with a suffix, so their elections are shown as locks until a
+leader proclaims a new value. A gate barrier is not listed, because it is a single key that looks like any other.
 """
 
 import asyncio
@@ -103,7 +103,7 @@ async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTE
     try:
         holders, queue, waiting, figures = await read(call, name, entries_max)
     except (ValueError, TypeError, LookupError):
-        return None  # the keys only look like those of a semaphore
+        return None  # The keys cannot be parsed, so they only resemble those of a semaphore.
     if not holders and not waiting:
         return None
     found: Json = {"kind": name.kind, "name": readable(name.name), "id": to_id(_key_of(name)), "holders": holders}
@@ -149,8 +149,8 @@ async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     held = [row for row, entry in zip(rows, order, strict=True) if entry.holds]
     waiting = [_waiter(row) for row, entry in zip(rows, order, strict=True) if not entry.holds]
     others = len(found.kvs) - len(entries)
-    # Older clients give election keys no suffix of their own. A key version above 1 still shows an election, because a
-    # leader rewrites its key and a lock holder never does.
+    # Older clients do not mark election keys with a suffix. A key version above 1 still identifies an election, because
+    # a leader rewrites its key and a lock holder never does.
     is_election = any(kv.version > 1 or mark_of(kv.key) == CANDIDATE for kv in entries)
     kind = {"kind": ELECTION} if is_election else {}
     return held, waiting, max(0, found.count - others - len(held)), kind

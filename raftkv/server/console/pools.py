@@ -1,4 +1,4 @@
-"""Pools: capacity, use, and the queue in the order in which the cluster would grant it."""
+"""Console routes for resource pools: their capacity, their usage, and the waiting requests in grant order."""
 
 import asyncio
 from collections import defaultdict
@@ -35,7 +35,7 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def show(call: RouteCall, pool_id: str) -> Json:
-    """One pool, with its grants and the start of its queue."""
+    """One resource pool, with its granted requests and the first of its waiting requests."""
     name = from_id(pool_id).decode(errors="replace")
     found = next((row for row in await pool_rows(call.kv) if row["name"] == name), None)
     if found is None:
@@ -63,7 +63,8 @@ async def show(call: RouteCall, pool_id: str) -> Json:
 async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
     """Add the tenant's fair-share figures and the latest start time to at most EXPLAINED_MAX waiting requests.
 
-    The listing of a queue does not include them. The first request of each tenant is explained before the others.
+    The pool's list of requests lacks these details, so they are fetched per request. The first request of each tenant
+    is fetched first, and only it gets the fair-share figures.
     """
     firsts: dict[str, PoolRequest] = {}
     for request in waiting:

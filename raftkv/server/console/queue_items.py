@@ -42,7 +42,7 @@ async def list_(call: RouteCall, name: bytes) -> Json:
 
 
 async def _read(call: RouteCall, name: bytes, item: bytes) -> tuple[KeyValue, str, KeyValue | None, int] | None:
-    """The item, its state, its claim, and how often it was claimed."""
+    """The item's key-value, its state, the key by which a consumer has claimed it, and the number of claims so far."""
     prefix = name + b"/"
     done = await call.kv.txn().then(*(Get(prefix + table + item) for table in (b"i/", b"x/", b"c/", b"n/"))).commit()
     here, failed, claim, count = (found.kvs[0] if found.kvs else None for found in ranges_of(done))

@@ -1,4 +1,4 @@
-"""Training jobs that meet through rendezvous: their rounds, and the ranks that are present or missing."""
+"""Console routes for distributed training runs: their rendezvous rounds, and which ranks are present or missing."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ async def list_(call: RouteCall) -> Json:
     found = await find_runs(call.kv)
     rest = [one for one in found if one.run > after]
     while limit < len(rest) and rest[limit].run == rest[limit - 1].run:
-        limit += 1  # an id can have several rounds
+        limit += 1  # Extend the page, so that all rounds of one run are on the same page.
     following = rest[limit - 1].run.encode() if limit < len(rest) else None
     return page(await asyncio.gather(*map(read, rest[:limit])), following, len(found))
 
@@ -37,7 +37,7 @@ async def show(call: RouteCall, run_id: str) -> Json:
 
 
 async def _since(call: RouteCall, run: RendezvousRun) -> float | None:
-    """The start as a Unix time: of the whole job for torchrun and torchft, and of the round for other runs."""
+    """The Unix time at which the round began. For torchrun and torchft, it is the time at which the job began."""
     if run.kind == TORCHRUN:
         key = STATE_PREFIX + run.run.encode()
     else:

@@ -1,10 +1,9 @@
-"""Identifies the user of a request by the login cookie, and prevents cross-site request forgery with a change token.
+"""Identifies the user of a request by the login cookie, and prevents cross-site request forgery (CSRF).
 
-A browser that is logged in has a token of the etcd API as its cookie, so that the login holds on every member. Every
-other browser has a random cookie. A change must carry the change token, which is derived from the cookie: pages of
-other origins can neither read the cookie nor the token. Scripts that send an Authorization header need no change token.
-But a browser also adds that header once somebody has logged in at /status. So a change is always refused if
-Sec-Fetch-Site says that it comes from another site.
+A logged-in browser's cookie is a token of the etcd API, so the login is valid on every member. Other browsers get a
+random cookie. A request that changes data must carry the change token, a CSRF token derived from the cookie. Pages of
+other origins can read neither. Scripts that send an Authorization header need no change token. But a browser also sends
+that header after a login at /status, so a change is always refused if Sec-Fetch-Site shows another origin.
 """
 
 import secrets
@@ -26,7 +25,7 @@ CHANGE_HEADER: Final = "X-Raftkv-Change"
 
 
 class BrowserSession:
-    """The session of one request."""
+    """The login state of the browser that sent one request: its cookie, its user and its CSRF token."""
 
     def __init__(self, api: LocalApi, request: web.BaseRequest) -> None:
         self._api = api
@@ -44,8 +43,8 @@ class BrowserSession:
             return at_address(ANONYMOUS, self._address)
         authorization = self._request.headers.get("Authorization")
         if self._has_login:
-            # The cookie takes precedence, because a proxy with its own login sends an Authorization header with every
-            # request.
+            # The cookie is tried before the Authorization header. A reverse proxy with its own login may put its own
+            # credentials in that header on every request.
             try:
                 return await self._check(f"Bearer {self._cookie}")
             except RaftKVError:

@@ -31,7 +31,8 @@ class ConsoleState:
         self.catalog = Catalog(api)
         self.celery_prefixes = CeleryPrefixes(api)
         self.streams: Counter[str | None] = Counter()  # the open event streams by user (events.py)
-        # The console's own watches are left out where it shows how many clients watch a key.
+        # These are the watches that the console itself has opened. They are subtracted when it shows how many clients
+        # watch a key.
         self.page_watches: set[PageWatches] = set()
         self._slow: dict[Hashable, asyncio.Task[Any]] = {}
 

@@ -1,7 +1,8 @@
-"""The machines that work on job queues: what they have, what they do, and whether they are drained or set aside.
+"""Console routes for worker machines: their resources, their jobs, and whether they are drained or set aside.
 
-Each queue knows only its own workers. A machine's row combines the queues that the user may read. The machine's state
-also covers its other queues, which `raftkv job work` lists in the machine's resource record.
+A queue sets a machine aside (gives it no jobs) after repeated failures. Each queue knows only its own workers, so a
+machine's row combines the queues that the user may read. The machine's state also covers its other queues, which
+`raftkv job work` lists in the record of resources that it publishes.
 """
 
 import asyncio
@@ -33,7 +34,10 @@ class _Machine:
     drains: dict[bytes, DrainedMachine] = field(default_factory=dict)
     resources: dict[str, Any] = field(default_factory=dict)
     records: dict[str, MachineRecord] = field(default_factory=dict)
-    """The resource records by worker name. Only `job work` writes one, and it writes the same to all its queues."""
+    """The resources that each worker publishes, by worker name.
+
+    Only `raftkv job work` publishes such a record. It writes the same record to each of its queues.
+    """
 
     @property
     def queues(self) -> list[bytes]:
@@ -94,7 +98,7 @@ async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
 
 
 async def list_(call: RouteCall) -> Json:
-    """The machines by name, optionally those with `search` in their name, their state or one of their queues."""
+    """List the machines by name. `search` filters them by name, state or queue name."""
     machines, is_complete = await _read_all(call)
     search, after, limit = call.query.get("search", "").casefold(), call.after.decode(errors="replace"), call.limit
     names = [name for name in sorted(machines) if search in _text_of(machines[name])]
@@ -172,7 +176,7 @@ async def show(call: RouteCall, machine_id: str) -> Json:
 
 
 async def change(call: RouteCall, machine_id: str) -> Json:
-    """Drain or reinstate a machine in those of its queues that the user may read. The answer names them."""
+    """Drain or reinstate a machine in each of its queues that the user may read. The answer lists those queues."""
     action, reason = call.body.get("action"), call.body.get("reason", "")
     if action not in ACTIONS or not isinstance(reason, str):
         raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}, and reason must be text")

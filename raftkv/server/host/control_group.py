@@ -21,7 +21,8 @@ THROTTLED_PERCENT_MAX: Final = 25
 
 _LIMIT_MAX: Final = 2**60  # v1 writes "no limit" as a number near 2^63
 _NO_SWAP: Final = re.compile(r"^SwapTotal: +0 kB$", re.MULTILINE)
-# The kernel can reclaim the page cache, which includes the pages of the store and the log, and its own caches.
+# These memory.stat counters are memory that the kernel can reclaim: its own caches, and the page cache (which includes
+# the files of the store and the log).
 _RECLAIMABLE: Final = ("inactive_file", "active_file", "slab_reclaimable")
 
 
@@ -51,7 +52,7 @@ def folders_of(controller: str, read: Read = read_text) -> list[str]:
             folders.append(mount.point)
             for part in posixpath.relpath(group, mount.root).split("/"):
                 if part == "..":
-                    break  # This mount shows only other groups.
+                    break  # This process's cgroup lies outside the subtree that is mounted here.
                 if part != ".":
                     folders.append(f"{folders[-1]}/{part}")
     return folders
@@ -62,7 +63,7 @@ def read_memory(read: Read = read_text) -> GroupMemory | None:
     found = []
     is_swapless = _NO_SWAP.search(read("/proc/meminfo") or "") is not None
     for folder in folders_of("memory", read):
-        # Above memory.high, the kernel slows the process down until it misses heartbeats.
+        # memory.high counts as a limit too: above it, the kernel throttles the process, which then misses heartbeats.
         limits = [_number(read(f"{folder}/memory.{name}")) for name in ("max", "high", "limit_in_bytes")]
         limit_bytes = min((limit for limit in limits if limit is not None), default=None)
         if limit_bytes is not None:
@@ -80,7 +81,7 @@ def read_memory_used(folder: str, read: Read = read_text) -> int:
     """The bytes that all processes of the group use, without the memory that the kernel can reclaim."""
     used_bytes = _number(read(f"{folder}/memory.current") or read(f"{folder}/memory.usage_in_bytes")) or 0
     counts = _counts(read(f"{folder}/memory.stat"))
-    # In v1, the usage includes child cgroups, and only the counters that begin with total_ do so too.
+    # In cgroup v1, the usage includes child cgroups. The total_* counters include them too, so they are preferred.
     return used_bytes - sum(counts.get(f"total_{name}", counts.get(name, 0)) for name in _RECLAIMABLE)
 
 

@@ -34,7 +34,7 @@ def soft_limit(which: int) -> int | None:
 
 
 def with_fitting_connections(limits: Limits) -> Limits:
-    """The limits with as many client connections as the open files allow."""
+    """Return `limits` with `client_connections_max` lowered, if necessary, to fit the limit on open files."""
     open_files = soft_limit(resource.RLIMIT_NOFILE)
     if open_files is None or open_files >= limits.client_connections_max + RESERVED:
         return limits

@@ -15,7 +15,8 @@ log = logging.getLogger("raftkv.memory")
 CONNECTION_BYTES: Final = 8 * 1024  # The measured memory of one open client connection.
 FREED_BYTES_MIN: Final = 32 * 1024 * 1024
 INTERVAL_SECONDS: Final = 10.0
-INTERVAL_SECONDS_MAX: Final = 600.0  # Steady writes also fragment the heap, as old log entries are freed.
+# Trim at least this often, because steady writes also fragment the heap as old log entries are freed.
+INTERVAL_SECONDS_MAX: Final = 600.0
 
 
 def find_trim() -> Callable[[int], Any] | None:
@@ -30,8 +31,8 @@ def find_trim() -> Callable[[int], Any] | None:
 class MemoryTrimmer:
     """Decides when to call malloc_trim.
 
-    The call takes milliseconds and runs in `thread`. Unless memory is short, it waits while memory is still being
-    freed.
+    The call takes milliseconds and runs in `thread`. It is postponed while the memory usage is still falling, unless
+    memory is short.
     """
 
     def __init__(self, now: Callable[[], float], trim: Callable[[int], Any] | None, thread: Executor) -> None:
@@ -43,7 +44,7 @@ class MemoryTrimmer:
         self._due_at = now() + INTERVAL_SECONDS_MAX
 
     def tick(self, connections: int, overlay_bytes: int, *, is_short: bool = False) -> None:
-        """Call this twice a second with the current usage.
+        """Call this twice a second with the number of client connections and the size of the store's write buffer.
 
         With `is_short`, memory is short, so it is trimmed even if little was freed.
         """

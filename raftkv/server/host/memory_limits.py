@@ -19,10 +19,10 @@ CHECKS_PER_LIMIT: Final = 100
 
 
 def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
-    """The limits with smaller buffers where these could fill the memory that is left at the start.
+    """Return `limits` with the buffer sizes reduced to fit `left_bytes`, the memory that is free at startup.
 
-    The buffers' fractions of `left_bytes` are chosen separately, because they are rarely all full at once. One request
-    and one peer message always fit.
+    Each buffer gets its own fraction of `left_bytes`. The fractions need not add up to one, because the buffers are
+    rarely all full at once. One request and one peer message always fit.
     """
 
     def share(bytes_max: int, parts: int, bytes_min: int) -> int:
@@ -48,7 +48,7 @@ def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
 
 
 def answer_bytes_max() -> int:
-    """The memory for large answers: three eighths of the limit, or of the machine's memory."""
+    """The memory budget for large answers to clients: 3/8 of the smaller of the cgroup limit and the machine's RAM."""
     machine_bytes, group = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), read_memory()
     return (machine_bytes if group is None else min(machine_bytes, group.limit_bytes)) * 3 // 8
 

@@ -31,10 +31,11 @@ log = logging.getLogger("raftkv.preflight")
 _ADDRESS_SPACE_RESERVED_BYTES: Final = 2 * GIB
 _DISK_FREE_BYTES_MIN: Final = 2 * GIB
 _MEMORY_BYTES_MIN: Final = 512 * MIB
-_GROUP_BYTES_MIN: Final = 64 * MIB  # With less, memory would always be short.
+# Under a lower cgroup memory limit, the member would permanently report a memory shortage.
+_GROUP_BYTES_MIN: Final = 64 * MIB
 _START_BYTES: Final = 36 * MIB  # The memory needed at startup, besides what is read from the log.
 _STACKS_BYTES: Final = 80 * MIB  # The thread stacks. ulimit -d counts them in full, although they are hardly used.
-_PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # With less, the member cannot even start.
+_PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # With a lower `ulimit -d`, the member cannot even start.
 # A member has threads for the log, commits, snapshots (two, and one in LMDB) and logins, and four for name lookups. The
 # rest is spare.
 THREADS: Final = 12
@@ -198,7 +199,8 @@ def check_memory(memory_bytes: int | None, swap_bytes: int | None, limits: Limit
     if memory_bytes < start_bytes:
         consequence += f", perhaps now, while it reads {_size(log_bytes)} of log"
     advice = f"the member {consequence}: allow {_size(max(_MEMORY_BYTES_MIN, start_bytes))} or more"
-    # The first segment is read whole. Without swap, the kernel would kill the member at each start.
+    # At startup, the first log segment is read into memory in full. If it does not fit and there is no swap, the kernel
+    # would kill the member at every start.
     certain_bytes = _START_BYTES + limits.wal_segment_bytes if swapless else 0
     return Finding(name, figure, advice, fatal=memory_bytes < max(_GROUP_BYTES_MIN, certain_bytes))
 

@@ -22,7 +22,7 @@ class Mount(NamedTuple):
     root: str
     point: str
     type: str
-    options: tuple[str, ...]  # The options of the file system, not those of the mount.
+    options: tuple[str, ...]  # These are the superblock options, not the per-mount options.
 
 
 def mounts_in(mountinfo: str) -> Iterator[Mount]:
@@ -36,5 +36,5 @@ def mounts_in(mountinfo: str) -> Iterator[Mount]:
 
 
 def _unescaped(field: str) -> str:
-    """Spaces, tabs, line breaks and backslashes are written as octal numbers."""
+    """Decode a mountinfo field. The kernel writes spaces, tabs, line breaks and backslashes as octal escapes."""
     return _ESCAPED.sub(lambda found: chr(int(found[1], 8)), field)

@@ -10,7 +10,10 @@ from raftkv.wire.identity import MEMBER
 
 
 class AnswerWaiter:
-    """Receives the answer to a request batch (Group) with one command. Implements replica.groups.ResponseSink."""
+    """Receives the answer to one command, which is submitted as a batch (Group) of one.
+
+    It implements replica.groups.ResponseSink.
+    """
 
     takes_answers = True
 

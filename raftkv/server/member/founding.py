@@ -29,7 +29,8 @@ class Answer(enum.Enum):
     """What a member without data has learned about another member."""
 
     EMPTY = enum.auto()  # The peer belongs to no cluster yet.
-    # The peer has data, but that does not tell whether this member ever had any: the peer may have lost its store.
+    # The peer has data, but its answer does not show whether this member has run before. The peer may have lost its
+    # store, and with it the list of members.
     HAS_DATA = enum.auto()
     CLUSTER_EXISTS = enum.auto()  # The peer belongs to a cluster that does not accept this data directory.
     LEADS = enum.auto()  # The peer is the leader, and accepts this member as a founder that has never started before.
@@ -44,7 +45,7 @@ class Action(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """An action, and the members that cause it: those to wait for, or those that report an existing cluster."""
+    """An action and the members behind it: for WAIT those to wait for, for JOIN those that report a cluster."""
 
     action: Action
     members: tuple[str, ...] = ()
@@ -113,7 +114,10 @@ class FoundingWait:
         return decide_founding(self._others.values(), self._answers(), self._without)
 
     def _answers(self) -> dict[str, Answer]:
-        """Each peer's answer. It counts only while the peer is connected: a stopped peer may return with data."""
+        """Each peer's answer, by name.
+
+        EMPTY counts only while the peer is connected, because a stopped peer may come back with data.
+        """
         answers = {self._witness: Answer.CLUSTER_EXISTS} if self._witness else {}
         for node_id, link in self._links().items():
             name, code = self._others[node_id], link.refused.code if link.refused else ""

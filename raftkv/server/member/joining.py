@@ -5,8 +5,8 @@ whether the cluster already exists. If it does, the member asks the leader to ad
 founder, and waits for the other founders (founding.py).
 
 A member that has lost its data has forgotten its votes and the entries that it acknowledged. Under its old id, it could
-help to elect a leader that lacks acknowledged writes. So peers refuse a data directory with an unknown incarnation
-(PeerRegistry), and the member must join with a new id (`join`).
+help to elect a leader that lacks acknowledged writes. So each data directory has a random id, its incarnation. Peers
+refuse an unknown one (PeerRegistry), and the member must join with a new member id (`join`).
 """
 
 import asyncio
@@ -61,7 +61,7 @@ FILE_NAME: Final = "joining.json"
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 # Retrying does not help after these errors.
 _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
-# The messages of these errors name client options, which a member does not have, so `join` rewrites them.
+# The messages of these errors advise on options of the client. A member has other options, so `join` rewrites them.
 _LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
 
 
@@ -80,7 +80,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
     path = directory.path
     membership, joining = load_membership(path), _load_joining(path)
     if membership is not None and joining.get("forgets") == membership.incarnation:
-        _delete_data(directory)  # A crash interrupted the deletion.
+        _delete_data(directory)  # A crash interrupted `forget_membership`, so finish its deletion.
         membership = None
     if membership is not None:
         if not membership.removed:
@@ -141,14 +141,16 @@ async def join(
 
     Retries until there is an answer, and calls `on_waiting` with the reason after a failed attempt.
 
-    A member that has lost its data gets a new id, and only after an operator has removed the old member. With
-    `initial_cluster` set, it waits for that. The removal is committed by members that have their data. The new member
-    begins as a learner, and votes once it holds the log. A member that has lost its data and reaches no other member
-    starts as a founder. Its peers then refuse its new incarnation, and it calls this function too.
+    A member that has lost its data joins with a new id, and only after an operator has removed its old id. The members
+    that still have their data commit that removal. With `initial_cluster` set, this function waits for the removal
+    instead of failing. The new member begins as a learner, and votes once it holds the log.
+
+    If such a member reaches no other member at startup, it first tries to bootstrap the cluster. Its peers then refuse
+    its new incarnation (the random id of its data directory), and it also ends up calling this function.
     """
     assert config.join, "there is a member to ask"
-    # Save the incarnation before sending it. A retry after a crash then sends the same one, and the cluster does not
-    # add a second member.
+    # Save the incarnation (the data directory's random id) before sending it. A retry after a crash then sends the same
+    # one, so the cluster does not add a second member.
     incarnation = _load_joining(directory).get("incarnation")
     if incarnation is None:
         incarnation = secrets.randbits(62) or 1
@@ -165,7 +167,7 @@ async def join(
             answer = await _ask(address, config, command)
         except _NO_ANSWER as error:
             reason = f"{address} does not answer: {str(error) or type(error).__name__}"
-            # Keep reporting one member's refusal: it is more informative than another member's silence.
+            # Do not replace one member's refusal with "no answer" from another member. The refusal says more.
             is_news = refused_by in ("", address)
         else:
             if answer[0] == OK:
@@ -222,7 +224,8 @@ def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
 async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:
     """Ask at the `join` addresses until a member of a cluster answers, and call `on_found` with its address.
 
-    A waiting founder runs this, because all members of `initial_cluster` may have been replaced by others.
+    A member runs this while it waits for the other members of `initial_cluster`. They may never answer, because the
+    cluster may already exist and have replaced all of them.
     """
     while True:
         await asyncio.sleep(SEARCH_AGAIN_SECONDS)
@@ -314,8 +317,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
                 if answer[0] != OK and answer[1] == Unreachable.code and not is_second_cluster(answer):
-                    # Do not quote the other member's reason. Two waiting members would quote each other's reasons
-                    # without end.
+                    # The other member is waiting too. Its message is not included in this error, because two waiting
+                    # members would nest each other's messages without end.
                     raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
                     break
@@ -329,7 +332,8 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
         try:
             unpacker.feed(data)
             for answered_id, answer in unpacker:
-                # `answer[0]` is tested first, so that an empty answer raises LookupError.
+                # `answer[0]` is tested first, so that an empty answer raises LookupError and is reported as a
+                # ProtocolError below.
                 if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
@@ -340,8 +344,8 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
 def _load_joining(directory: Path) -> dict[str, int]:
     """Read joining.json; empty if this member is not joining. Raises Corruption.
 
-    `incarnation` is random, and the same for all attempts. `forgets` is the incarnation of the old membership whose
-    data is being deleted.
+    `incarnation` is the data directory's new random id, which every attempt to join sends. `forgets` is its previous
+    id, and shows that the data with that id is being deleted.
     """
     path = directory / FILE_NAME
     try:
@@ -370,7 +374,10 @@ def _save(config: DaemonConfig, directory: Path, incarnation: int, answer: dict[
 
 
 def _say(said: set[str], text: str) -> None:
-    """Log each reason for waiting only once. The members are asked in turn, so their reasons alternate."""
+    """Log each reason for waiting only once.
+
+    `said` keeps all earlier reasons, because the members are asked round-robin and their reasons alternate.
+    """
     if text not in said:
         said.add(text)
         log.warning("cannot join yet: %s", text)

@@ -22,19 +22,20 @@ log = logging.getLogger("raftkv.leadership")
 
 TRANSFER_POLL_SECONDS = 0.005
 POST_TRANSFER_POLLS = 20
-REQUEST_SECONDS_MAX = 5.0  # A request fails if there is no new leader by then; the election may take much longer.
+# A transfer request fails if no new leader is known after this time, even if the election is still in progress.
+REQUEST_SECONDS_MAX = 5.0
 
 
 class TransferRequest(NamedTuple):
     """A client's request that waits for a transfer."""
 
     target: NodeId | None  # None: any member
-    deadline: float  # in seconds of `now`
+    deadline: float  # The request fails at this time, in seconds on the monotonic clock.
     done: Callable[[Answer], None]
 
 
 class Leadership:
-    """Starts transfers and answers requests. Used by the event loop only."""
+    """Starts leadership transfers, and answers the clients that have requested one. Used by the event loop only."""
 
     def __init__(
         self,
@@ -50,7 +51,8 @@ class Leadership:
         self._now = now  # in seconds, monotonic
         self._members = members
         self._schedule = service.run_queue.schedule
-        self._is_stopped = is_stopped  # After a fatal error there is no progress to wait for.
+        # This is true after a fatal error. A shutdown then stops waiting, because Raft no longer runs.
+        self._is_stopped = is_stopped
         self._requests: list[TransferRequest] = []
         self._unhealthy_leader = UnhealthyLeaderPolicy(raft)
         self._leader_priority = LeaderPriorityPolicy(raft)
@@ -172,7 +174,10 @@ class Leadership:
         self._schedule()
 
     def on_snapshot_failed(self) -> None:
-        """This member could not make a snapshot that a follower needs. Another leader may have the disk space."""
+        """Record that this leader could not make a snapshot that a follower needs.
+
+        Leadership may then be transferred, because another member may have the disk space for a snapshot.
+        """
         self._unhealthy_leader.on_snapshot_failed(int(self._now() * 1000))
 
     def on_snapshot_made(self) -> None:

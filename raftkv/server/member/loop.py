@@ -36,9 +36,9 @@ from raftkv.server.transport.peers import PeerTransport
 
 log = logging.getLogger("raftkv.loop")
 
-HOUSEKEEPING_TICKS = 20  # half a second at 25 ms
+HOUSEKEEPING_TICKS = 20  # This is half a second with 25 ms ticks.
 MEMORY_TICKS = 4
-# `before_first_election` is called again this long (one heartbeat) after a peer has connected.
+# After a peer connects, `before_first_election` is called at once, and again after this delay (one heartbeat).
 FIRST_ELECTION_CHECK_SECONDS = 0.05
 
 
@@ -70,7 +70,10 @@ class PeerNetwork:
         self.transport: PeerTransport | None = None
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send at once. Waiting for the next loop iteration would let the journal's thread take the GIL first."""
+        """Send the messages at once.
+
+        If they waited for the next loop iteration, the thread that writes the log would take the GIL and delay them.
+        """
         if self.transport is not None:
             self.transport.send(messages, at_once=True)
 
@@ -83,7 +86,7 @@ class PeerNetwork:
         return is_sent
 
     def answer(self, request_id: int, target: NodeId, payload: bytes) -> None:
-        """Send the leader's answer back."""
+        """Send this leader's answer to the follower that forwarded the request."""
         if self.transport is not None:
             self.transport.send([ForwardAnswer(request_id, self._node_id, target, payload)])
 
@@ -130,7 +133,8 @@ class ReplicaLoop:
             raft,
             service,
             now=loop.time,
-            members=lambda: storage.store.members(),  # a snapshot or a defragmentation replaces the store
+            # The store is looked up on each call, because a snapshot or a defragmentation replaces it.
+            members=lambda: storage.store.members(),
             is_stopped=lambda: self._stopped,
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
@@ -139,7 +143,9 @@ class ReplicaLoop:
         self.before_first_election: Callable[[], None] = lambda: None
         # This is set while the member waits for the other initial members. The core then gets no ticks or messages.
         self.founding: FoundingWait | None = None
-        self.may_elect = True  # While this is False, the core gets no ticks.
+        # A restored sole voter sets this to False while it checks that no other cluster has the same name. The Raft
+        # core then gets no ticks, so it cannot start an election.
+        self.may_elect = True
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -220,7 +226,7 @@ class ReplicaLoop:
         return self.founding is None
 
     def on_peer_connected(self, node_id: NodeId) -> None:
-        """A link to the peer has connected. A new cluster may now hold its first election, and waiting reads resume."""
+        """The connection to the peer is up. A new cluster may now hold its first election, and waiting reads resume."""
         self.before_first_election()
         self._loop.call_later(FIRST_ELECTION_CHECK_SECONDS, self.before_first_election)
         if not self._stopped:
@@ -249,7 +255,7 @@ class ReplicaLoop:
         self._run_queue.schedule()
 
     def on_saved(self, ticket: int) -> None:
-        """The journal is durable up to this save."""
+        """The journal (the log's writer thread) has made all saves up to the one numbered `ticket` durable."""
         if self._stopped:
             return
         try:
@@ -281,7 +287,8 @@ class ReplicaLoop:
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
         # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
-        # Omit the advice to replace the member, which may still repair itself. If it cannot, main.py logs that advice.
+        # Cut the advice to replace the member from the message, because self-repair may still succeed. If it fails,
+        # main.py prints that advice.
         cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
         log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
@@ -306,10 +313,13 @@ class ReplicaLoop:
         else:
             loop.default_exception_handler(context)
 
-    # One iteration.
+    # The work of one event loop iteration.
 
     def _turn(self) -> None:
-        """Do the replica's pending work. Run again if work is left, such as entries that the log sync has committed."""
+        """Do the replica's pending work.
+
+        Another call is scheduled if work is left, for example entries that became committed when the log was synced.
+        """
         if self._stopped:
             return
         try:

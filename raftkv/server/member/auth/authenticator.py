@@ -40,7 +40,8 @@ log = logging.getLogger("raftkv.authn")
 DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
 STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
-# This wait is well below a client's timeout, so that a lagging member can still answer `raftkv doctor`.
+# A login waits at most this long for the member to catch up. That is well below a client's timeout, so that `raftkv
+# doctor` can still log in at a lagging member.
 LOGIN_CATCH_UP_MS_MAX: Final[Milliseconds] = 1_000
 REFRESH_SECONDS: Final = 1.0
 TOKEN_POLL_SECONDS: Final = 0.01
@@ -51,7 +52,7 @@ OnCaller = Callable[[Caller | RaftKVError], None]
 
 
 async def caller_from(look_up: Callable[[OnCaller], None]) -> Caller:
-    """Await a look-up that has a callback. Raises RaftKVError."""
+    """Call `look_up` with a callback, and wait for the Caller that it passes to that callback. Raises RaftKVError."""
     found: asyncio.Future[Caller | RaftKVError] = asyncio.get_running_loop().create_future()
     look_up(lambda result: None if found.done() else found.set_result(result))
     caller = await found
@@ -67,7 +68,7 @@ class HasStore(Protocol):
 
 
 class Authenticator:
-    """One per member. `logins`, `logins_refused` and `logins_turned_away` are counters."""
+    """Authenticates the clients of one member. `logins`, `logins_refused` and `logins_turned_away` are counters."""
 
     def __init__(
         self,
@@ -83,7 +84,8 @@ class Authenticator:
         self._limits = limits
         self._loop = loop
         self._allow_insecure_peers = allow_insecure_peers
-        # Whether members authenticate each other (mutual TLS on the peer port). Set by the owner.
+        # Whether members authenticate each other (mutual TLS on the peer port). The code that creates this object sets
+        # it.
         self.peers_are_secure: Callable[[], bool] = lambda: False
         self.tokens = Tokens(lambda: holder.store.auth, loop.time, limits.token_ttl_ms / 1000, limits.tokens_max)
         self._password_verifier = PasswordVerifier(loop, limits.logins_pending_max)
@@ -117,7 +119,8 @@ class Authenticator:
     def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
         """Move a connection's count from the user `former` to `user`, which is None when the connection ends.
 
-        Returns an error, and changes nothing, if `user` would exceed its share of the connections.
+        Returns an error, and changes nothing, if `user` would hold too large a part of `client_connections_max` (see
+        `is_over_share`).
         """
         connections, limit = self._connections, self._limits.client_connections_max
         own = connections.of(user)
@@ -134,7 +137,8 @@ class Authenticator:
     async def log_in(self, name: str, password: str, address: str = "") -> Caller:
         """Verify a password. `address` is that of the client, for the audit trail.
 
-        Raises AuthFailed (delayed), AuthNotEnabled, Overloaded, and NoQuorum or another error of the read.
+        Raises AuthFailed (after a deliberate delay), AuthNotEnabled or Overloaded. Catching up with the leader first
+        may raise NoQuorum or another read error.
         """
         started_at = self._loop.time()
         try:
@@ -172,8 +176,9 @@ class Authenticator:
         command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
         if self._service.read_block is not None:
-            # This member cannot apply the token, and etcd's clients do not repeat a login at another member.
-            # The leader has checked that the password is still current.
+            # This member cannot catch up, so it will not apply the log entry that issues the token. Failing the login
+            # would not help, because etcd's clients do not retry it at another member. So the token is accepted here
+            # directly. That is safe, because the leader has checked that the password is still current.
             self.tokens.keep(digest_of(token), caller)
             return f"{token}.{UNKNOWN_INDEX}"
         await self._catch_up(STEP_TIMEOUT_MS)

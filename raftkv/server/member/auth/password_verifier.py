@@ -1,8 +1,8 @@
 """Verifies passwords in a thread, one at a time, and caches successful results.
 
 After a failover, all clients log in at the new leader within a second, most of them as one of a few users. So
-concurrent logins with the same password share one verification. Later ones are found by a fast digest, keyed with a
-random key of this process. Failures are not cached, so each wrong guess takes the full time.
+concurrent logins with the same password share one verification. Later logins hit a cache of fast password digests,
+which are keyed with a random secret of this process. Failures are not cached, so each wrong guess takes the full time.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from raftkv.wire.passwords import verify_password
 
 REMEMBERED_MAX = 10_000
 BCRYPT_PREFIX = "$2"
-# bcrypt ignores the rest of a password. etcd truncates it, but the Python library raises an error.
+# bcrypt uses only this many bytes of a password. etcd truncates a longer one, but Python's bcrypt raises an error.
 BCRYPT_BYTES_MAX = 72
 
 
@@ -31,18 +31,22 @@ def _verify_bcrypt(password: str, password_hash: str) -> bool:
     try:
         return bcrypt.checkpw(password.encode(errors="surrogatepass")[:BCRYPT_BYTES_MAX], password_hash.encode())
     except ValueError:
-        return False  # etcd stores any text that a client gives it as a hash
+        return False  # The hash is malformed. etcd stores whatever a client sends as a hash.
 
 
 class PasswordVerifier:
-    """Used by the event loop only. At most `waiting_max` tasks wait for the thread."""
+    """Verifies passwords in one worker thread, for which at most `waiting_max` tasks may wait.
+
+    Call it only from the event loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, waiting_max: int) -> None:
         self._loop = loop
         self._waiting_max = waiting_max
         self._waiting = 0
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="logins")
-        self._thread.submit(int)  # start it now: later there may be too many processes for a new thread
+        # This no-op starts the thread now. Later, the limit on processes may prevent starting one.
+        self._thread.submit(int)
         self._key = os.urandom(32)
         self._verified: OrderedDict[bytes, None] = OrderedDict()
         self._running: dict[bytes, asyncio.Task[bool]] = {}

@@ -1,7 +1,8 @@
 """Login tokens of the etcd API, like etcd's simple tokens. They are kept in memory by their digests.
 
-A token is issued through the log, so it is valid on every member. Each member expires it by itself when it is unused
-there, and forgets all tokens at a restart. A client whose token is unknown or expired logs in again.
+A token is issued through the log, so it is valid on every member. Each member keeps its own TTL for the token, and
+renews it when the token is used there. A member forgets all tokens at a restart. A client whose token is unknown or
+expired logs in again.
 """
 
 import secrets
@@ -18,7 +19,9 @@ from raftkv.wire.users import TOKEN_DIGEST_BYTES
 
 LETTERS: Final = 22  # etcd uses 16. With an alphabet of 52, 22 letters give 125 bits.
 TOKEN_CHARACTERS_MAX: Final = 128
-UNKNOWN_INDEX: Final = 10**18  # This index is never reached, so a member that does not know the token yet waits for it.
+# A token gets this suffix if its log index is unknown. No member ever reaches this index, so a member that does not
+# know the token yet waits for it instead of rejecting it at once.
+UNKNOWN_INDEX: Final = 10**18
 
 
 def draw_token() -> str:
@@ -33,7 +36,10 @@ def digest_of(token: str) -> bytes:
 
 
 def index_of(token: str) -> Index:
-    """The token's suffix: a log index by which the token was applied. Returns 0 if there is no valid suffix."""
+    """The log index after the token's dot, or 0 if there is no valid one.
+
+    A member that has applied this index has also applied the entry that issued the token.
+    """
     text = token.rpartition(".")[2]
     return int(text) if len(text) < 20 and text.isascii() and text.isdigit() else 0
 
