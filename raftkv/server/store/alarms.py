@@ -1,10 +1,10 @@
 """Refuses writes while there is an alarm: NOSPACE refuses those that need space, CORRUPT refuses all that change data.
 
-Alarms are replicated, so that every member decides alike. The measured size of a store differs between members. A
-member raises and clears its own NOSPACE alarm when its store crosses the quota (replica/system_proposals.py). The
-leader rejects or clears that alarm while a majority has free space (replica/space.py). An operator can raise both
-kinds. Deletes and compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as
-in etcd: a put needs space even if its value is smaller than the old one.
+Apply checks the replicated alarms and not the store's size, because that size differs between members. A member raises
+and clears its own NOSPACE alarm when its store crosses the quota (replica/system_proposals.py). The leader rejects or
+clears that alarm while a majority has free space (replica/space.py). An operator can raise both kinds. Deletes and
+compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as in etcd: a put
+needs space even if its value is smaller than the old one.
 
 A write wrapped in RESERVED is allowed during NOSPACE, too, so that running work can finish. Sizes are not replicated,
 so the leader limits these commands before they reach the log (replica/admission.py).

@@ -97,7 +97,7 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
             yield
         answers += [(yield from _apply_group(state, group))]
     if pools.requests.by_id or pools.dirty:
-        schedule_pools(state)  # resources that this entry has freed are granted again in the same entry
+        schedule_pools(state)  # Pool resources that this log entry has freed go to waiting requests at once.
     return answers
 
 
@@ -288,9 +288,9 @@ def _run(state: State, command: Any) -> Any:
 def _unknown_operation(operation: int) -> RaftKVError:
     """The error for an operation that this version does not support.
 
-    Members with a newer version execute it. Answering it with a failure would make this store differ from theirs, so
-    the process must stop. Leaders do not propose operations that a member does not support (replica/service.py). This
-    check protects a member that is older than the version it has reported.
+    Members with a newer version execute the operation. Answering it with a failure would make this store differ from
+    theirs, so the process must stop. Leaders do not propose operations that a member does not support
+    (replica/service.py). This check matters only if a member runs an older version than the one it has reported.
     """
     if operation in READS:
         return InvalidRequest(f"operation {operation} is not a write")
@@ -347,7 +347,7 @@ def _increment(state: State, command: Command) -> Answer:
 
 
 def _append(state: State, command: Command) -> Answer:
-    """APPEND: append bytes to the value of a key. Leases are treated as by INCREMENT."""
+    """APPEND: append bytes to the value of a key. An existing key keeps its lease; a new one gets the named lease."""
     settings = state.cluster.settings
     validate(command, settings)
     mvcc = state.mvcc
@@ -364,7 +364,7 @@ def _append(state: State, command: Command) -> Answer:
 
 
 def _lease_after(mvcc: Mvcc, old: bytes | None, command: Command) -> int:
-    """The lease of a key that is changed in place. Raises LeaseNotFound or TooManyKeys."""
+    """The lease that a key has after an INCREMENT or APPEND. Raises LeaseNotFound or TooManyKeys."""
     if old is not None:
         return lease_of(old)
     lease_id: int = command[4] if len(command) > 4 else 0

@@ -32,7 +32,7 @@ PART_SUFFIX: Final = ".part"
 _SHA256_BYTES: Final = 32
 _ALIGNMENT: Final = 512  # An etcd client's snapshot, without its final hash, is a multiple of this size.
 _PIECE_BYTES: Final = 1 << 20
-_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB enlarges the map to the size of the file.
+_MAP_BYTES: Final = 16 * 1024 * 1024  # The size of LMDB's memory map. LMDB enlarges it if the backup is larger.
 # The offset and the magic bytes that identify the files of each archiver.
 _PACKERS: Final = {
     "zip": (0, b"PK\3\4"),
@@ -89,7 +89,10 @@ class BackupWriter:
         self._file.truncate()
 
     def finish(self) -> None:
-        """Raises OSError, or ConfigError if the path exists by now."""
+        """Sync the backup and rename it to its final path.
+
+        Raises OSError, or ConfigError if that path exists by now.
+        """
         self._file.flush()
         os.fsync(self._file.fileno())
         self._check_free()
@@ -98,7 +101,7 @@ class BackupWriter:
         sync_directory(os.path.dirname(os.path.abspath(self._path)))
 
     def abandon(self) -> None:
-        """Delete what was written, unless it is finished."""
+        """Delete the partial file, unless `finish` has completed the backup."""
         if self._file.closed:
             return
         with contextlib.suppress(FileNotFoundError):
@@ -112,7 +115,7 @@ class BackupWriter:
 
 
 def delete_abandoned(partial: str) -> bool:
-    """Delete a PATH.part, if there is one.
+    """Delete the partial file (PATH.part) of an unfinished backup, if there is one.
 
     Returns False if it stays, because a process still writes it. Raises OSError.
     """
@@ -172,7 +175,7 @@ def verify(path: str) -> tuple[int, str]:
 
 
 def _packer_of(file: BinaryIO) -> str:
-    """The program that has packed the file, or "". For example, k3s and RKE2 can zip their snapshots."""
+    """The archiver or compressor that produced the file, or "". For example, k3s and RKE2 can zip their snapshots."""
     start = os.pread(file.fileno(), _ALIGNMENT, 0)
     return next((name for name, (offset, magic) in _PACKERS.items() if start.startswith(magic, offset)), "")
 

@@ -21,8 +21,8 @@ ROOTS_MAX: Final = 1_024
 # A branch is a prefix of two segments. A root with more branches than this is counted as a single prefix.
 BRANCHES_MAX: Final = 16
 
-# Matches the first part of a key, and also the second part if a third follows. A key without a separator is its own
-# prefix.
+# Matches the first one or two segments of a key, each with its separator (`/` or `:`): `a/` for `a/b`, and `a/b/` for
+# `a/b/c`. A key without a separator is its own prefix.
 _PARTS: Final = re.compile(rb"([/:]*[^/:]*[/:]?)(?:[^/:]*[/:])?")
 
 
@@ -38,7 +38,7 @@ class PrefixUsage(NamedTuple):
     history_bytes: int
 
 
-Counts = list[int]  # keys, bytes of their records, bytes of all events
+Counts = list[int]  # For one prefix: the number of keys, the bytes of their records, and the bytes of all events.
 
 
 class Census:
@@ -58,7 +58,7 @@ class Census:
         return self._next_position is None
 
     def step(self, store: Store) -> None:
-        """Count for about a millisecond. The store must be readable."""
+        """Count for about a millisecond. Do not call it while a log entry is partly applied."""
         if self._next_key is not None:
             records, self._next_key = store.list_records(self._next_key, ITEMS_PER_STEP)
             for record in records:

@@ -52,7 +52,7 @@ class CommitJob:
         self.committed = True
 
     def release(self) -> Overlay:
-        """Return the overlay of a committed job. The job keeps no reference to it."""
+        """Return the in-memory changes that this job has committed, and drop the job's own reference to them."""
         assert self.committed, "what is not committed is still needed"
         overlay, self.overlay = self.overlay, Overlay()
         return overlay
@@ -93,7 +93,7 @@ class CommitJob:
             if record is not None:
                 puts.append((key, record))
             elif not self.overlay.began_without(key):
-                # Only a key that existed before this overlay is in HEAD. One that was both created and deleted here
-                # needs no delete, and most keys of locks and job claims are that short-lived.
+                # Table HEAD has the key only if it existed before this overlay. A key that was both created and deleted
+                # in the overlay needs no delete. Most keys of locks and job claims are that short-lived.
                 deletes.append(key)
         return TableChange(HEAD, puts, deletes)

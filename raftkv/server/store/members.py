@@ -101,7 +101,8 @@ class Cluster:
             raise InvalidRequest(f"the name {name!r} is taken by another member")
         record = self.members.setdefault(node_id, _member(node_id, name, None, "", peer_address, "", pending=True))
         record["peer_address"], record["wants_vote"] = peer_address, wants_vote
-        record["name"] = record["name"] or name  # a member that was added by address alone has now given its name
+        # An existing name stays. A member that was added by address alone gets its name here.
+        record["name"] = record["name"] or name
 
     def forget(self, command: Command) -> None:
         """FORGET_MEMBER: delete the record of a node that was never in a configuration. Raises InvalidRequest."""
@@ -174,7 +175,8 @@ class Cluster:
         self.configuration = data
         configuration = decode_configuration(data)
         present = configuration.members() | configuration.learners_next
-        # The ids are sorted because a snapshot does not preserve the insertion order.
+        # The ids are sorted so that all members remove them in the same order. The dict's own order can differ on a
+        # member that has loaded a snapshot.
         for node_id in sorted(self.members):
             record = self.members[node_id]
             if node_id in present:
@@ -207,7 +209,7 @@ class Cluster:
             raise InvalidRequest(f"a cluster has at most {_MEMBERS_MAX} members")
 
     def pack(self) -> bytes:
-        """The record as bytes, the same on every member. The digest covers them."""
+        """The record as bytes. They must be equal on all members, which compare a checksum of them."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
         raised = self.operator_alarms()
         # Fields that later versions added are omitted until they are used, so that older members pack the same bytes.

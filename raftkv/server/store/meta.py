@@ -23,7 +23,8 @@ CLUSTER_KEY: Final = b"cluster"
 class StoredState:
     """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
 
-    # The store's format. The cluster record decides it; this copy exists because older versions read it from here.
+    # A copy of the store's format version. The cluster record has the authoritative value, but older versions of raftkv
+    # read it from here.
     format: int = FIRST_FORMAT
     applied_index: Index = 0
     applied_term: Term = 0

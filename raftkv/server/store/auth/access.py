@@ -7,8 +7,8 @@ Commands that etcd does not have follow the same principle: the user must be abl
 to write what the command changes. Apply checks writes; the code that answers reads, watches, waits and admin requests
 checks those. Each check uses the applied state of this member, so a revoked permission is lost at once.
 
-The user of a write group is checked once, before its session is used, so that a client that logs in again finds its
-session unchanged. Commands that members propose have no user. They are not checked, because no client can send them.
+The user of a write group (a client's batch) is checked once, before its session is used. So a retry after a new login
+finds the session unchanged. Members' own commands have no user and are not checked, as no client can send them.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Iterator, Sequence
@@ -209,7 +209,10 @@ def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """All branches are checked, also nested ones, because the chosen branch reveals something about the compares."""
+    """Check the compares and all branches, including nested ones.
+
+    The compared keys must be readable, because the chosen branch reveals something about them.
+    """
     _, _, compares, success, failure = command
     for compare in compares:
         # `covers_key` also permits the keys of requests in pools that the user may see. That is safe for a comparison,
@@ -221,7 +224,10 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _change_in_place(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """INCREMENT and APPEND answer with the new value, which reveals the old one. Leases are treated as by PUT."""
+    """INCREMENT and APPEND also need read permission, because their answers reveal something about the old value.
+
+    As for PUT, naming a lease needs write permission on all keys of that lease.
+    """
     _require(grants.write.covers_key(command[2]))
     _require(grants.read.covers_key(command[2]))
     if len(command) > 4 and command[4]:
@@ -306,7 +312,8 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """As for a PUT, the user needs write permission on all keys of the lease.
 
-    A pool request's key is attached to its lease, so no user can repeat or change another user's request.
+    A pool request's key is attached to its lease, so it is one of the checked keys. This keeps a user from repeating or
+    changing another user's request.
     """
     if isinstance(grants, PoolGrants):
         grants.check_request(command[2], command[4])
@@ -323,7 +330,7 @@ def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """FIRST_FORMAT has no rights for single pools, so there the user must be able to read the keys of all pools."""
+    """Check the user's per-pool rights. Without them, as in FIRST_FORMAT, the keys of all pools must be readable."""
     if isinstance(grants, PoolGrants):
         grants.check_read(command)
     else:
@@ -343,7 +350,10 @@ def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterabl
 
 
 def _keys_in_doubt(keys: SortedKeys, coverage: Coverage) -> Iterator[bytes]:
-    """The keys outside the covered ranges, and all pool keys, whose rights also depend on who owns the request."""
+    """The keys that must be checked one by one: those outside the permitted ranges, and all keys of pools.
+
+    The permission for a key of a pool request also depends on who owns the request.
+    """
     start: bytes | None = b""
     while start is not None and (key := next(keys.starting_at(start), None)) is not None:
         start = coverage.covered_until(key)
@@ -422,7 +432,10 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
 
 
 def caller_error(state: "State") -> Answer | None:
-    """The failure for all client commands of the current write group if its user is rejected, otherwise None."""
+    """Check the user of the write group (a client's batch of commands) that is being applied.
+
+    Returns None if the user is accepted. Otherwise returns the failure that answers all client commands of the group.
+    """
     try:
         if not (state.user is None or type(state.user) is str) or type(state.auth_revision) is not int:
             raise InvalidRequest("the user or auth revision of a write group is invalid")
@@ -438,9 +451,9 @@ def is_system_command(command: Any) -> bool:
 
 
 def check_access(state: "State", command: Command) -> None:
-    """Check the permissions for a command of the write group that is being applied.
+    """Check the permissions for a command that is being applied, against the user who sent it.
 
-    It is validated first, because the rules expect valid commands. Raises RaftKVError.
+    The command is validated first, because the rules expect valid commands. Raises RaftKVError.
     """
     if command[0] not in SYSTEM_WRITES:
         validate(command, state.cluster.settings)

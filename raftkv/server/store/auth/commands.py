@@ -106,7 +106,7 @@ def _user_delete(state: "State", command: Command) -> Answer:
 
 
 def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> None:
-    """Raises InvalidRequest for a USER_CHANGE_PASSWORD whose password apply would drop.
+    """Raise InvalidRequest for a USER_CHANGE_PASSWORD of a no-password user. Apply would ignore the new password.
 
     The leader calls it before proposing. Apply cannot refuse the command, because members of earlier releases would
     accept it.
@@ -170,7 +170,7 @@ def _role_add(state: "State", command: Command) -> Answer:
 
 
 def _role_delete(state: "State", command: Command) -> Answer:
-    """The role is also revoked from all users."""
+    """Delete a role, and revoke it from all users."""
     auth, role = state.auth, command[2]
     if auth.enabled and role == ROOT:
         raise InvalidAuthManagement("the role root cannot be deleted while authentication is enabled")
@@ -184,7 +184,7 @@ def _role_delete(state: "State", command: Command) -> Answer:
 
 
 def _grant_permission(state: "State", command: Command) -> Answer:
-    """A permission for the same range is replaced.
+    """Grant a role a permission. It replaces the role's earlier permission for the same range.
 
     Permissions that start at the same key stay in the order of their grants, as in etcd.
     """

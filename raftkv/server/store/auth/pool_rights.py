@@ -1,8 +1,8 @@
-"""The rights for single pools, and the owners of requests. They apply from TEAMS_FORMAT on.
+"""Per-pool permissions, and the ownership of pool requests. Both apply from the store format TEAMS_FORMAT on.
 
-A right is a permission on a key that is never stored. Write on `pool_key` allows administering the pool, and read
-allows seeing it. Write on `use_key` allows using it. Write permission for the key of a grant allows using every pool
-with that request id.
+A pool right is an ordinary key permission, on a key that exists only as a name. Write on `pool_key` allows
+administering the pool, and read allows seeing it. Write on `use_key` allows using it. Write on `grant_key(id)` allows a
+request with that id in every pool.
 
 A request ends when its key is deleted, so every write that can reach the key has to respect the owner. Therefore
 ownership is built into the key ranges that a user may write. So the rules of access.py for puts, deletes, transactions
@@ -47,7 +47,7 @@ def _touches(coverage: Coverage, prefix: bytes) -> bool:
 
 
 class PoolGrants(Grants):
-    """The permissions of a user with any permission below `raftkv.pools/`, and the pool rights that they imply."""
+    """A user's key permissions plus the pool rights they imply. It is for users with access below `raftkv.pools/`."""
 
     __slots__ = ("_pools", "administers_all", "granted", "sees_any")
 
@@ -83,15 +83,16 @@ class PoolGrants(Grants):
         """Whether the user may end or change the request."""
         if any(administers(self.granted, pool) for pool in request.demand):
             return True
-        if not request.user:  # The request has no owner: it was made without authentication, or in FIRST_FORMAT.
+        # The request has no owner: it was made while authentication was off, or while the store had FIRST_FORMAT.
+        if not request.user:
             return self.granted.write.covers_key(grant_key(request.id))
         return request.user == self.user and self.may_request(request.id, request.demand)
 
     def check_request(self, request_id: str, pools: Iterable[str]) -> None:
         """Raise PermissionDenied unless the user may use all these pools.
 
-        The owner of an existing request is not checked here. access.py protects another user's request by requiring
-        write permission on all keys of the lease.
+        The owner of an existing request is not checked here. The request's key is attached to its lease, and access.py
+        requires write permission on all keys of that lease. That protects the requests of other users.
         """
         for pool in sorted(pools):
             if not self.may_request(request_id, (pool,)):
@@ -112,7 +113,7 @@ class PoolGrants(Grants):
             )
 
     def owns_key(self, key: bytes) -> bool:
-        """Whether the key belongs to one of the user's requests. An owner needs no right to see and end a request."""
+        """Whether the key belongs to one of the user's requests. An owner may see and end it without any permission."""
         request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         return request is not None and request.user == self.user
 
@@ -134,7 +135,7 @@ class PoolGrants(Grants):
         elif command[0] != POOLS and command[2]:
             pools = (command[2],)
         if not (any(map(self.sees, pools)) if pools else self.sees_any):
-            # The pool of another user's request is not revealed.
+            # The message must not reveal the pool of another user's request.
             pool = "" if command[0] in (POOLS, POOL_WHY) else command[2]
             what = f"pool {pool!r}" if pool else "the pool of this request" if pools else "any pool"
             raise PermissionDenied(
@@ -157,13 +158,14 @@ class _Readable(Coverage):
         if not key.startswith(_REQUEST_PREFIXES):
             # `raftkv pool acquire` reads this key to check that it can reach the cluster.
             return key == KEY_PREFIX and self._grants.sees_any
-        # A client has to learn that its request has ended, so it may read a key that belongs to no request.
+        # A client learns that its request has ended by finding the key gone. So a user who may see any pool may also
+        # read the key of a request that does not exist.
         request = self._grants.request_at(key)
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # Pool rights do not extend to ranges and watches, because those can read history. There, the same request id
-        # may have been used in a pool that the user may not see.
+        # Pool rights do not extend to ranges and watches, because those can read history. At an older revision, the
+        # same request id may have been used in a pool that the user may not see.
         return self._grants.granted.read.covers(key, range_end)
 
 
@@ -207,7 +209,7 @@ class PoolRights:
         self._generation = -1
 
     def extended(self, grants: Grants, generation: int) -> Grants:
-        """The permissions to check a non-root user with. `generation` is the current `Auth.generation`."""
+        """A non-root user's permissions, with pool rights added. `generation` is the current `Auth.generation`."""
         if self._cluster.format < TEAMS_FORMAT:
             return grants
         if generation != self._generation:

@@ -1,11 +1,11 @@
 """Decides the owner, the tenant and the maximum weight of a pool request while authentication is on.
 
-The tenant is the user's name or one of its roles. A user must not gain an advantage by choosing among these names. So
-if the pool has a quota or a weight for one of them, that name must be used. Otherwise a user can use only one of its
-names at a time in a pool.
+The tenant is the name that a request counts against in a pool's quotas and fair share: the user's name or one of its
+roles. Choosing among these must give no advantage. So if the pool has a quota or a weight for one of them, that name
+must be used. Otherwise a user can use only one of its names at a time in a pool.
 
-Before TEAMS_FORMAT the tenant was free text. A client with the permission of that time (write on the grant's key) may
-still use names that belong to no user or role.
+Before the store format TEAMS_FORMAT, the tenant was free text, and a request needed write permission on its grant's
+key. A client with that permission may still use names that belong to no user or role.
 """
 
 from contextlib import suppress
@@ -65,7 +65,8 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     named: str = options.get("tenant", "")
     pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
     if "for_user" in options:
-        if options["for_user"] not in auth.users:  # The user was deleted after it had submitted its jobs.
+        # The request is made for a user who submitted jobs and has since been deleted.
+        if options["for_user"] not in auth.users:
             return named or options["for_user"]
         grants = auth.grants_of(options["for_user"], NEVER_OUTDATED)
     is_administrator = all(administers(grants, name) for name in pools)
@@ -100,13 +101,14 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
 def _takes_free_name(pool: Pool, name: str) -> bool:
     """Whether the pool accepts a tenant name that belongs to no user or role.
 
-    It does if it has a quota or weight for that name, or if an invented name would gain no quota or fair share.
+    It does if it has a quota or weight for that name. It also does if it has neither fair sharing nor a default quota
+    per tenant, because a user then gains nothing by inventing names.
     """
     return name in pool.quotas or name in pool.tenant_weights or not (pool.share or ANY_TENANT in pool.quotas)
 
 
 def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:
-    """The tenants that the user may name. The search may stop at `wanted`, and then returns only that tenant."""
+    """The tenants that the user may name in a request. If `wanted` is one of them, the others may be omitted."""
     own = {grants.user, *grants.roles}
     names = own - {ANY_TENANT}
     listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
@@ -119,8 +121,8 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     in_use: set[str] = set()
     for request in all_pools.requests.values():
         if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
-            # The order of requests differs between members. So only `wanted` is returned, without the tenants found
-            # before it.
+            # Members iterate over the requests in different orders, so `in_use` differs between them at this point.
+            # Only `wanted` is returned, which keeps the result deterministic.
             if request.tenant == wanted:
                 return {wanted}
             in_use.add(request.tenant)
@@ -133,8 +135,8 @@ def _weighted(names: set[str], pool: Pool) -> set[str]:
 
 def _check_weight(grants: Grants, pools: Mapping[str, Pool], options: Mapping[str, Any]) -> None:
     weight = options.get("weight", 0)
-    # Clients with write permission on grant keys could choose any weight in earlier versions. So only an explicit
-    # `weight_max` limits them.
+    # In earlier versions, a client with write permission on the keys below GRANT_PREFIX could choose any weight. For
+    # compatibility it still can, unless the pool sets `weight_max`.
     has_all_pools = bool(grants.write.parts(GRANT_PREFIX, prefix_range_end(GRANT_PREFIX)))
     default_max = WEIGHT_MAX if has_all_pools else 0
     for name, pool in pools.items():

@@ -80,7 +80,7 @@ class Auth:
         self.quotas: dict[str, dict[str, int]] = {}  # The quotas by role. A role without quotas has no entry.
         # This number changes with every change of users and roles, which invalidates the results of earlier checks.
         self.generation = next(_generations)
-        # Tokens that this member has not registered yet. They are not replicated state.
+        # Login tokens that apply has seen, until member/auth/tokens.py takes them. They are not replicated state.
         self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
         self._changed: set[bytes] = set()
         self._grants: dict[str, Grants] = {}
@@ -120,9 +120,10 @@ class Auth:
     # Changes.
 
     def record_change(self, *keys: bytes, raises_revision: bool = True) -> bytes:
-        """Register changed records.
+        """Mark the records with these keys as changed, so that the next commit writes them.
 
-        Returns them packed, for the digest. `raises_revision`: increase the auth revision.
+        Returns the serialized records, for the checksum that members compare (the store's digest). With
+        `raises_revision`, the auth revision is increased.
         """
         if raises_revision:
             self.revision += 1
@@ -152,7 +153,7 @@ class Auth:
         return issued
 
     def take_over(self, other: "Auth") -> None:
-        """Take over the generation and the unregistered tokens from the Auth of another store with the same state."""
+        """Take over `generation` and the `issued` tokens from the Auth of an identical store that this one replaces."""
         self.issued = other.issued
         self.generation = other.generation
 

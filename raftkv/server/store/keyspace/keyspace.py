@@ -59,7 +59,7 @@ class Window:
 
 
 class Keyspace(Protocol):
-    """Keys may have any length from 1 byte. `end` None: to the end of the table."""
+    """Ordered tables of bytes. A key has at least 1 byte. An `end` of None means the end of the table."""
 
     # Set this before a series of reads. The first read then checks whether another program has written to the file.
     may_be_changed: bool

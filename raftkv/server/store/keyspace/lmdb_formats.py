@@ -1,7 +1,7 @@
-"""The formats of LMDB's files, and the engine of py-lmdb that opens each.
+"""The formats of LMDB's files, and the engine (the LMDB version bundled in py-lmdb) that opens each.
 
 A store has the format of LMDB 0.9, because lmdb_pages.py reads its pages. py-lmdb 3 also has the engine of LMDB 1.0,
-and version 0.1.0 made its files with whichever was the default. Such a file can be read, and is converted before it is
+and raftkv 0.1.0 used whichever engine was the default. A file of LMDB 1.0 can be read, and is converted before it is
 written (lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so that no
 repair is attempted.
 """
@@ -62,7 +62,7 @@ def _format_at(file: int, offset: int) -> Format | None:
 
 
 def engine_options(path: str, file_format: Format) -> dict[str, Any]:
-    """The arguments that make `lmdb.open` use the engine for a format instead of its default. Raises Unsupported."""
+    """The arguments that make `lmdb.open` use the LMDB version that can read this format. Raises Unsupported."""
     if file_format not in _ENGINES:
         raise Unsupported(
             f"{path} has a format of LMDB that this version of raftkv does not know (data version "
@@ -74,7 +74,7 @@ def engine_options(path: str, file_format: Format) -> dict[str, Any]:
         options = {"lib_version": major}
         found = lmdb.version(**options)[:2]
     except (TypeError, lmdb.Error):
-        # py-lmdb has only one engine before version 3, and when it is built with the system's library.
+        # py-lmdb offers no choice of LMDB version if it is older than 3, or was built with the system's LMDB.
         options, found = {}, lmdb.version()[:2]
     if found != engine:
         raise Unsupported(

@@ -51,14 +51,16 @@ _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as ful
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # Reader slots are used by the event loop, by copies, and by processes that inspect the file.
 _key_of, _value_of = itemgetter(0), itemgetter(1)
-# A get that takes longer than this may have read from disk. Even a read from an NVMe disk takes twice this long.
+# A `get` that is faster than this was served from memory, because even an NVMe disk needs twice this time for a read. A
+# slower `get` may have read from disk.
 _FROM_MEMORY_SECONDS_MAX = 5e-6
 _FIRST_KEYS = 32  # `keys` reads only this many keys at first, because most ranges are small.
-# LMDB starts writing before the commit once a transaction has changed 131,071 pages. This limit stays below that.
+# Once a transaction has changed 131,071 pages, LMDB writes to the file even before the commit. Above this slightly
+# lower number, `commit` assumes that such writes have begun.
 _UNWRITTEN_PAGES_MAX = 120_000
-# Changing a record touches its leaf, a neighbour that is split or merged, and at most as many branch pages.
+# Changing a record touches its leaf page, a neighbouring leaf that is split or merged, and at most two branch pages.
 _PAGES_PER_RECORD = 4
-_CONVERTED_BYTES = 16 * 1024 * 1024  # A conversion writes this much per transaction.
+_CONVERTED_BYTES = 16 * 1024 * 1024  # Converting a file from LMDB 1.0 to 0.9 writes this much per transaction.
 
 
 P = ParamSpec("P")
@@ -93,7 +95,8 @@ class _IdlePeriod:
 class LmdbKeyspace:
     """An open store file. Raises Corruption, Unsupported (its format), NoSpace or DiskFailure when it cannot be opened.
 
-    `read_only`: without locks and reader table, for a file that never changes, such as a snapshot.
+    `read_only` opens the file without LMDB's locks and reader table. It is for a file that never changes, such as a
+    snapshot.
     """
 
     def __init__(self, path: str, map_bytes: int, *, read_only: bool = False, can_redo: CanRedo | None = None) -> None:
@@ -110,10 +113,10 @@ class LmdbKeyspace:
         self._disk_reads = 0  # The reading thread's count of major page faults when it last verified checksums.
         self._file = -1  # A descriptor of the store's file, used to read its modification time.
         self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
-        # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` counts those after which
-        # the scrub (`check`) has verified the checksums of all pages.
+        # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` is how many of them were
+        # followed by a complete scrub, the background pass (`check`) that verifies the checksums of all pages.
         self._foreign_writes = self._compared_writes = 0
-        self._writes_before_round = 0  # The value of `_foreign_writes` when the current round of the scrub began.
+        self._writes_before_round = 0  # The value of `_foreign_writes` when the scrub last started from page 0.
         # True while the scrub may have loaded pages into the page cache that it has not verified yet.
         self._is_scrubbing = False
         # The cached result of `used_bytes`, which is called on every tick. It is valid until the next `renew`.
@@ -149,7 +152,7 @@ class LmdbKeyspace:
         except lmdb.Error as error:
             self._env.close()
             if missing_bytes:
-                # Restore the size, so that the next start detects the same damage.
+                # Undo `_add_missing_pages`, so that the next start detects the same damage.
                 os.truncate(path, os.path.getsize(path) - missing_bytes)
             raise _store_error(error, path) from error
         if not read_only:
@@ -206,8 +209,8 @@ class LmdbKeyspace:
     def _notice_foreign_writes(self) -> None:
         """Check whether another program has written to the file since the last commit.
 
-        If so, no page in memory can be trusted until the scrub has verified all of them. A foreign write during a
-        commit is not noticed here; only the scrub finds it.
+        If so, no page in memory can be trusted until the scrub (the background check, see `check`) has verified all
+        pages. If the other program writes during a commit, only the scrub notices it.
         """
         idle = self._idle
         if idle is None:
@@ -283,8 +286,8 @@ class LmdbKeyspace:
         cursor = self._cursor(table)
         if not cursor.set_range(start[:SHARED_KEY_BYTES]):
             return found, None
-        # The fast path reads the keys in bulk, which is several times faster. It gives up at the first bucket of long
-        # keys.
+        # The fast path reads the keys in bulk, which is several times faster. It gives up at the first record that long
+        # keys share (long_keys.py).
         names_left = cursor.iternext(keys=True, values=False)
         piece_max = min(_FIRST_KEYS, items_max + 1)
         while piece := list(islice(names_left, piece_max)):
@@ -333,7 +336,7 @@ class LmdbKeyspace:
             assert self._sums is not None, "only a writable keyspace commits"
             self._sums.check_metas()
             try:
-                # A process that was killed while it read the store would keep free pages from being reused.
+                # Clear the reader slots of killed processes. Such a slot would keep LMDB from reusing free pages.
                 self._env.reader_check()
                 with self._env.begin(write=True) as transaction:
                     pages = 0
@@ -353,9 +356,9 @@ class LmdbKeyspace:
             self._sums.on_commit()
 
     def _begin_writing(self) -> None:
-        """End the idle period, because LMDB may write to the file from now on.
+        """End the idle period (the time between commits), because LMDB may write to the file from now on.
 
-        This is called as late as possible, because writes of other programs go unnoticed until the commit ends.
+        Writes by other programs are noticed only during an idle period, so this is called as late as possible.
         """
         self._notice_foreign_writes()
         self._idle = None
@@ -368,7 +371,7 @@ class LmdbKeyspace:
     def renew(self) -> None:
         self._transaction.abort()
         # py-lmdb reuses the old transaction's slot in the reader table only if nothing refers to that transaction any
-        # more. The slot is needed, because other processes may have taken all others.
+        # more. That slot must be reused, because other processes may have taken all other slots.
         self._cursors.clear()
         del self._get, self._transaction
         self._begin_read()
@@ -376,9 +379,9 @@ class LmdbKeyspace:
             self._trees = self._sums.trees
 
     def check(self, first_page: int, pages_max: int) -> int:
-        """One step of the scrub: verify some pages. Returns the next page, or 0 at the end of the file. Thread-safe.
+        """Verify some pages, as one step of the scrub (the background check of all page checksums).
 
-        Raises Corruption or DiskFailure.
+        Returns the next page, or 0 at the end of the file. Thread-safe. Raises Corruption or DiskFailure.
         """
         with self._checking:
             sums = self._sums
@@ -533,8 +536,9 @@ class LmdbKeyspace:
     def _add_missing_pages(self) -> int:
         """Extend the file to the size that LMDB expects, and return by how many bytes.
 
-        LMDB leaves free pages at the end unwritten. If more pages than the free ones are missing, the file was
-        truncated. Reading a missing page would end the process with SIGBUS, while a page of zeros is an error.
+        An intact file can be shorter, because LMDB does not write free pages at its end. A truncated file also lacks
+        pages that are in use. Reading such a page would kill the process with SIGBUS. After the extension the page
+        reads as zeros, which causes an ordinary error.
         """
         expected_bytes = (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
         missing_bytes = int(expected_bytes - os.path.getsize(self.path))
@@ -581,8 +585,8 @@ def _convert(path: str) -> None:
 
     All releases can open the format of LMDB 0.9.
 
-    One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
-    Unsupported, OSError, lmdb.Error.
+    The converted copy replaces the original in one rename. A crash or an error before that leaves the original intact,
+    and the conversion starts again. Raises Corruption, Unsupported, OSError, lmdb.Error.
     """
     size_bytes = os.path.getsize(path)
     log.warning("%s has the format of LMDB 1.0: converting it to 0.9, which needs room for a copy of its data", path)
@@ -590,8 +594,8 @@ def _convert(path: str) -> None:
     copy_path = path + ".tmp"
     Path(copy_path).unlink(missing_ok=True)
     try:
-        # The map has twice the size of the source. The copy's pages are full, but a value that fitted into a leaf or a
-        # page in one format may not fit in the other.
+        # The copy can be larger than the source, although its pages are filled completely: a value that fits into a
+        # page in one format may need another page in the other. So the map has twice the source's size.
         copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
         with (
             _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
@@ -604,7 +608,7 @@ def _convert(path: str) -> None:
                 table = source.open_db(name, reading, create=False)
                 if _copy_table(reading.cursor(table), target, name) != reading.stat(table)["entries"]:
                     raise damage(path, f"records of the table {name.decode()} are missing or out of order")
-        remove_lock_file(path)  # The lock file of LMDB 1.0 has a different format, too.
+        remove_lock_file(path)  # LMDB 0.9 cannot use the lock file of LMDB 1.0, whose format differs.
         remove_sums(path)
         os.rename(copy_path, path)
     finally:
@@ -626,13 +630,13 @@ def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
         if not piece:
             return count
         with target.begin(write=True) as writing:
-            # With `append`, LMDB skips records that are out of order.
+            # With `append`, LMDB skips records that are out of order. The caller notices that from the count.
             _, added = writing.cursor(table).putmulti(piece, append=True)
             count += added
 
 
 def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
-    """The items of a cursor from `start` on, with the buckets of long keys unpacked.
+    """The items of a cursor from `start` on. A record that long keys share (long_keys.py) yields one item per key.
 
     The cursor must have been set to the first SHARED_KEY_BYTES of `start`.
     """
@@ -761,7 +765,7 @@ def _is_at_size_limit(path: str) -> bool:
 
 
 def _has_room(directory: str) -> bool:
-    """Whether space can be reserved. Free space is not enough: a quota may be used up."""
+    """Whether a test file can be allocated. The disk may have free space while the user's disk quota is used up."""
     probe = os.path.join(directory, f"room-{os.getpid()}.tmp")
     try:
         file = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -41,7 +41,7 @@ ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # A function that ret
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """A root page and the number of levels below it, itself included.
+    """A B-tree: its root page and its depth, which counts the root's level too.
 
     `large`: the tree may have values in overflow pages.
     """
@@ -206,7 +206,7 @@ def _tree(data: bytes | memoryview) -> Tree:
 
 
 def _offsets(page: bytes | memoryview) -> memoryview:
-    """Where the nodes of a page begin."""
+    """The offsets of a page's nodes. A node is LMDB's entry for one key."""
     end = int.from_bytes(page[_POINTERS_END : _POINTERS_END + 2], "little")
     return memoryview(page)[_PAGE.size : end].cast("H")
 

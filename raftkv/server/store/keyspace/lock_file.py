@@ -87,7 +87,8 @@ def _reserve(file: int) -> None:
     except OSError:
         if not size_bytes:
             raise
-        os.ftruncate(file, size_bytes)  # The disk is full, but a lock file that was used before is good enough.
+        # The disk is full. A lock file that was used before is still usable at its old size.
+        os.ftruncate(file, size_bytes)
 
 
 def _target_of(path: str) -> str:

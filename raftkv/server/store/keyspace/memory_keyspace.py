@@ -51,7 +51,7 @@ class _Table:
 
 
 class MemoryKeyspace:
-    """An empty keyspace, or the one that `dump` has written to bytes."""
+    """A keyspace in memory. It starts empty, or with the state that an earlier `dump` returned."""
 
     may_be_changed = False  # This flag is never read, because no other program can change this memory.
 

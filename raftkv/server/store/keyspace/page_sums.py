@@ -73,7 +73,8 @@ _UNCHECKED: Final = (
 
 # A function that looks up a key in a named table. It finds only values that are stored in a leaf page.
 FindValue: TypeAlias = Callable[[bytes, bytes], bytes | None]
-# A function that says whether the log can replay a commit, given the states before and after it.
+# A function that says whether a commit can be replayed from the Raft log. Its arguments read the store as it was before
+# and after that commit.
 CanRedo: TypeAlias = Callable[[FindValue, FindValue], bool]
 
 assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
@@ -86,12 +87,13 @@ class PageSums:
         """Check the whole file, which no process is changing. Raises Corruption, OSError.
 
         `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
-        once in 130,000 cases. `can_redo` decides whether a last commit without checksums is undone.
+        once in 130,000 cases. If the process ended before it saved the last commit's checksums, `can_redo` says whether
+        that commit can be undone and replayed from the Raft log.
         """
         self._flips_back = flips_back
         self.repaired_pages = 0
         self.was_unchecked = False
-        """Whether the file had checksums that did not apply to it, so that its pages were trusted as they were."""
+        """True if a checksum file existed but was unusable, so the store's pages were accepted without a check."""
         self._path = path
         self._lock = Lock()  # This lock guards the checksum file.
         self._saved_path: str | None = path + SUMS_SUFFIX
@@ -108,7 +110,8 @@ class PageSums:
             self._page_bytes = self._find_page_bytes()
             self._open(can_redo)
             self._check_sizes()
-            # Read-ahead is turned off, so that no page gets into memory without being verified.
+            # Reads trust pages that are already in the page cache. Read-ahead is turned off, because it would load
+            # pages into that cache without verifying them.
             os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)
         except BaseException:
             self.close()
@@ -122,9 +125,9 @@ class PageSums:
             self.file = -1
 
     def set_path(self, path: str | None) -> None:
-        """The open file was renamed.
+        """Note that the open store file was renamed to `path`, and rename its checksum file too.
 
-        None: another store has taken its path, so its checksums are not saved any more.
+        `path` is None if another store's file has replaced this one. This store's checksums are then no longer saved.
         """
         with self._lock:
             old_path, self._saved_path = self._saved_path, None if path is None else path + SUMS_SUFFIX
@@ -159,7 +162,7 @@ class PageSums:
     def damaged_page(self, expected: "array[int]", first: int = 0) -> int | None:
         """The first page from `first` on that does not match its checksum in `expected`, or None.
 
-        The result is valid only as long as no commit has reused the pages of that state.
+        The result is valid only if no commit has reused one of these pages since `expected` was read.
         """
         size = self._page_bytes
         for start in range(0, len(expected), PAGES_PER_STEP):
@@ -174,7 +177,7 @@ class PageSums:
     ) -> None:
         """Verify the pages that a read of `trees` has used. Raises Corruption, OSError.
 
-        The trees must be at most one commit old.
+        `trees` must be the B-trees of the last commit or of the one before it.
         """
 
         def read(number: int) -> bytes:
@@ -231,7 +234,8 @@ class PageSums:
         # The undo precedes the repair: after a crash between the two, the damage must still be detectable.
         if metas != self._metas and (repaired or self._may_undo(metas, can_redo)):
             log.info("the last commit of %s has no checksums: its entries are applied again", self._path)
-            # The lock file still names the undone commit if another program keeps it open.
+            # If another program keeps LMDB's lock file open, that file still names the undone commit as the newest.
+            # LMDB would use that number, so the file is deleted.
             remove_lock_file(self._path)
             for page, known in enumerate(self._metas):
                 self._write(known, page)
@@ -247,8 +251,8 @@ class PageSums:
         """Check that the meta page of a commit without saved checksums is plausible. Raises Corruption.
 
         The checksum file has no copy of that page. So its content is checked instead. It must lead to all tables,
-        because no commit removes one. Its root page must not be listed as free, because such a root belongs to an
-        earlier commit.
+        because no commit removes one. Its root page must not be listed as free: a free root page would be left over
+        from an earlier commit.
         """
         old, new = self._newest(self._metas), self._newest(metas)
         if new.flags != old.flags:
@@ -262,8 +266,8 @@ class PageSums:
     def _may_undo(self, metas: tuple[bytes, bytes], can_redo: CanRedo | None) -> bool:
         """Whether the last commit may be undone and replayed from the log.
 
-        It may not if its record in the checksum file exists but is damaged. That commit was finished, so the log may no
-        longer have its entries.
+        The answer is False if the commit's record in the checksum file exists but is damaged. Such a commit had
+        finished, so its entries may already have been deleted from the Raft log.
         """
         if can_redo is None or not self._log_bytes:
             return False
@@ -374,7 +378,7 @@ class PageSums:
                 self._save(self._saved_path, replaced, numbers, sums)
 
     def _compute(self, numbers: "array[int]") -> "array[int]":
-        """The checksums of some pages. They are computed in pieces, so that the event loop gets the GIL in between."""
+        """The checksums of some pages. They are computed in batches, so that the event loop gets the GIL in between."""
         size, view, sums = self._page_bytes, self._view, array(_NUMBERS)
         if numbers and (numbers[-1] + 1) * size > len(view):
             raise IndexError(f"page {numbers[-1]} is behind the end of the file")

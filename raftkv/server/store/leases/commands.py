@@ -97,7 +97,7 @@ def expire(state: "State", command: Command) -> Steps[Answer]:
 
 
 def checkpoint(state: "State", command: Command) -> Answer:
-    """CHECKPOINT_LEASES: set the remaining time that a new leader grants each lease."""
+    """CHECKPOINT_LEASES: store the remaining time of leases, so that a new leader continues from there."""
     term, rows = _of_leader(command)
     if not all(type(row) is list and len(row) == 2 and type(row[0]) is type(row[1]) is int for row in rows):
         raise InvalidRequest("CHECKPOINT_LEASES must list lease ids with their remaining time")

@@ -26,7 +26,8 @@ _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
-# The list `granted_or_ended` is cleared at this length. A store that only replays a log has no Lessor that drains it.
+# The list `granted_or_ended` is cleared at this length. Normally the Lessor (replica/lessor.py) drains it, but a store
+# that only replays a log has no Lessor.
 GRANTED_OR_ENDED_MAX: Final = 1_000_000
 LOST_KEYS_MAX: Final = 100_000  # `Leases.lost_keys` keeps only this many of the keys deleted with their leases.
 
@@ -54,7 +55,8 @@ class Lease:
     def record(self) -> tuple[Any, ...]:
         """The fields that are stored in the table LEASES."""
         if self.is_restored:
-            # Version 0.4.0 reads the fourth item as `stores_user`, which is true for every lease that it loads.
+            # The fourth item marks the lease as restored. raftkv 0.4.0 misreads it as `stores_user`. That is harmless,
+            # because `stores_user` is true for every loaded lease anyway.
             return self.ttl_ms, self.remaining_ms, self.user, True
         if self.user and self.stores_user:
             return self.ttl_ms, self.remaining_ms, self.user
@@ -62,7 +64,11 @@ class Lease:
 
 
 class LeaseChanges(NamedTuple):
-    """The changes for a commit: leases by id (None: deleted) and attachments by table key (False: deleted)."""
+    """The changes for a commit.
+
+    `leases` maps a lease id to its record, or to None if the lease has ended. `attachments` maps a lease id plus a user
+    key to True if the key was attached, or to False if it was detached.
+    """
 
     leases: dict[int, tuple[Any, ...] | None]
     attachments: dict[bytes, bool]
@@ -106,7 +112,7 @@ class Leases:
         self.granted_or_ended: list[tuple[int, bool]] = []
         self.lost_keys: deque[tuple[bytes, str]] = deque(maxlen=LOST_KEYS_MAX)
         self.by_user = Tally()
-        self.keys_max = 1 << 62  # apply sets it from the replicated settings
+        self.keys_max = 1 << 62  # The most keys per lease. Apply sets it from the replicated settings.
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -187,13 +193,13 @@ class Leases:
         self._note_granted_or_ended(lease_id, False)
 
     def set_remaining(self, lease_id: int, remaining_ms: Milliseconds) -> None:
-        """Set the time that a new leader grants the lease."""
+        """Set the remaining time that the lease gets after a leader change."""
         lease = self._leases[lease_id]
         lease.remaining_ms = remaining_ms
         self._leases_changed[lease_id] = lease.record()
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Attach the newest version of a key to a lease."""
+        """Attach a key to a lease, because the key's newest version names that lease."""
         self._leases[lease_id].keys.add(key)
         self._note_attachment(_ID.pack(lease_id) + key, True)
 
@@ -231,7 +237,7 @@ def load_leases(keyspace: Keyspace) -> Leases:
         window = keyspace.window(LEASES, start, None, _SCAN_ITEMS, _SCAN_BYTES)
         for name, data in window.items:
             (lease_id,) = _ID.unpack_from(name)
-            if len(name) == _ID.size:  # a lease sorts before its attachments
+            if len(name) == _ID.size:  # A lease's record sorts before the records of its attached keys.
                 items = msgpack.unpackb(data)
                 lease = held[lease_id] = Lease(*items[:3])
                 lease.is_restored = len(items) > 3

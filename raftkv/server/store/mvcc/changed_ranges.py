@@ -57,7 +57,7 @@ class ChangedCursor(RangeCursor):
         start, end = self._next, self._end
         self._changed.update(key for key in map(key_of, puts) if start <= key and (end is None or key < end))
         if self._event is None or revision_of(self._event) > self._revision:
-            # The keys before `start` were read from the range meanwhile.
+            # The scan of the range, which alternates with this one, has already read the keys before `start`.
             self._left = sorted((key for key in self._changed if key >= start), reverse=True)
             self._read_changed(self._left)
 

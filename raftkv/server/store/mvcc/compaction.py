@@ -3,10 +3,10 @@
 Apply refuses reads below the compacted revision at once, on every member alike. This module frees the space later. A
 round searches PAST for versions that were superseded at or before that revision, removes their events from the pages of
 LOG, then removes their pointers. It only plans the changes; the next commits write them. After a crash they are planned
-again. Events are removed before their pointers, because pointers below the compacted revision are never followed.
+again. Until its removal, a pointer to a removed event is harmless, because no read follows it.
 
-Commits may add records during a round, but a new round starts only after the last one is durable. All events of the
-compacted revision itself are kept, for a watch that starts there.
+Commits may add records during a round, but a new round starts only after the previous round is durable. All events of
+the compacted revision itself are kept, for a watch that starts there.
 """
 
 from bisect import bisect_left
@@ -39,7 +39,7 @@ class Compaction:
 
     def __init__(self, keyspace: Keyspace, wanted: Revision) -> None:
         self.done = load_compacted(keyspace)
-        self.steps = 0  # This counter shows the leader that this member makes progress.
+        self.steps = 0  # The steps taken so far. The leader reads it to see that this member is still compacting.
         self._keyspace = keyspace
         self._wanted = wanted
         self._phase = _IDLE
@@ -56,7 +56,7 @@ class Compaction:
         self._start_when_wanted()
 
     def on_durable(self, compact_revision: Revision) -> None:
-        """A commit is durable, including all changes taken before it.
+        """Note that a commit is durable. It includes everything that `take_changes` returned before it.
 
         `compact_revision`: the compacted revision in that commit.
         """
@@ -80,7 +80,7 @@ class Compaction:
 
     @property
     def wants_commit(self) -> bool:
-        """Whether compaction waits for a commit to take its changes."""
+        """Whether compaction cannot continue until a commit has written its planned changes."""
         return self._buffer_bytes >= CHANGES_BYTES_MAX or (self._phase == _ENDING and self._buffer_bytes > 0)
 
     def step(self) -> None:
@@ -116,8 +116,9 @@ class Compaction:
         self._phase, self._at_end = _WALKING, False
         self._resume: bytes | None = b"\0"
         self._encoded = self._key = b""
-        # The previous PAST record. Whether its last pointer can be removed depends on the key's next version. The
-        # fields are the item, the part of its value before the pointers, the other kept pointers, and the last pointer.
+        # The PAST record that was visited last. Its last pointer can be removed if the key's next version is at or
+        # before the target revision, which is not known yet. The tuple holds the record, the part of its value before
+        # the pointers, the earlier pointers that are kept, and the last pointer.
         self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
 
     # PAST: find superseded versions.
@@ -134,8 +135,8 @@ class Compaction:
         self._resume = window.resume
         self._at_end = self._resume is None
         if self._resume is None or self._resume[:-POSITION_BYTES] != self._encoded:
-            # The current key's last pointer is decided in this step. Before the next step, a commit may change HEAD and
-            # add PAST records for that key.
+            # The current key has no more PAST records. Whether to keep its last pointer must be decided now, because a
+            # commit before the next step may change the key in HEAD and add PAST records for it.
             self._end_key()
         if self._unsorted:
             self._pieces.append(sorted(self._unsorted))
@@ -200,7 +201,7 @@ class Compaction:
         if not kept:
             deletes.append(name)
             return
-        # The key of a record ends with the position of its oldest pointer, so the key may change.
+        # The key of a PAST record ends with its oldest pointer's position. Removing that pointer changes the key.
         new_name = name[:-POSITION_BYTES] + kept[0][:POSITION_BYTES]
         if new_name != name:
             deletes.append(name)
@@ -260,7 +261,7 @@ def load_compacted(keyspace: Keyspace) -> Revision:
 
 
 def _split_change(change: TableChange) -> list[TableChange]:
-    """Split a change into pieces that do not hold the interpreter lock for long. A key is deleted before it is set."""
+    """Split a change into batches, so that writing one does not hold the GIL for long. Deletes come before puts."""
     puts, deletes = change.puts, change.deletes
     pieces = [
         TableChange(change.table, deletes=deletes[start : start + _PIECE_ITEMS])

@@ -30,7 +30,7 @@ def _position(revision: Revision, key: bytes = b"") -> bytes:
 
 
 class OrderedRange:
-    """One range. `resume`: the first key that was not added yet; None when it is complete."""
+    """The index of one key range. `resume` is the first key that is not indexed yet, or None once all keys are."""
 
     __slots__ = ("end", "positions", "resume", "start")
 
@@ -63,8 +63,8 @@ class OrderedRange:
 class CreationOrder:
     """The indexed ranges of one store. They do not overlap: a new range replaces those that it overlaps.
 
-    With `entries_only`, each range is the prefix of a lock, and holds only the keys that can be entries of the lock's
-    queue. A key stays in the index until it is deleted.
+    With `entries_only`, each range is the prefix of a lock, and holds only the keys that can belong to a holder or
+    waiter of that lock (wire/queue_entries.py). A key stays in the index until it is deleted.
     """
 
     __slots__ = ("_entries_only", "_forgotten", "_keys", "_ranges", "_starts")
@@ -72,17 +72,17 @@ class CreationOrder:
     def __init__(self, *, entries_only: bool = False) -> None:
         self._entries_only = entries_only
         self._starts: list[bytes] = []
-        self._ranges: dict[bytes, OrderedRange] = {}  # by start, in the order in which they were added
+        self._ranges: dict[bytes, OrderedRange] = {}  # The ranges by start key, oldest first.
         self._keys = 0
-        # Blocks of evicted ranges. They are freed in steps, because freeing a million keys at once would block the
-        # event loop.
+        # The key lists of evicted ranges. They are freed a few at a time, because freeing a million keys at once would
+        # block the event loop.
         self._forgotten: list[list[bytes]] = []
 
     def ranges(self) -> list[OrderedRange]:
         return list(self._ranges.values())
 
     def get_or_add(self, start: bytes, end: bytes | None) -> OrderedRange:
-        """The range [start, end). It may be incomplete."""
+        """The index of the range [start, end), which is created if needed. It may not have all keys yet."""
         del self._forgotten[-_BLOCKS_FREED_PER_STEP:]
         found = self._ranges.get(start)
         if found is not None and found.end == end:
@@ -119,7 +119,10 @@ class CreationOrder:
             self._keys += len(ordered)
 
     def created(self, key: bytes, revision: Revision, lease: int = 0) -> None:
-        """A key was created at this revision. With `entries_only`, call it again when the key gets a lease."""
+        """Note that a key was created at this revision.
+
+        With `entries_only`, call it again when the key gets a lease, because the lease can make it a waiter's key.
+        """
         if self._starts and (ordered := self._range_of(key)) is not None:
             self.add(ordered, key, revision, lease)
 

@@ -1,7 +1,8 @@
 """RANGE for the first keys of a long queue: sorted by creation, with a limit. Answered from creation_order.py.
 
-The answer must equal that of ranges.py, because members of different versions must answer a range in the log alike.
-Only the flag ENTRIES_ONLY changes the answer, and that flag is never in the log.
+The answer must equal that of ranges.py: every member executes a range in a Raft log entry, and members of different
+versions must get the same result. The exception is the flag ENTRIES_ONLY, which returns only the keys of a lock's
+holders and waiters. A command with that flag never enters the log.
 """
 
 from itertools import islice
@@ -43,7 +44,10 @@ def open_range(
 
 
 class CreationCursor:
-    """A range in creation order, with the interface of RangeCursor. It answers at the revision at which it ends."""
+    """A range read in creation order, with the interface of RangeCursor.
+
+    An answer from the index shows the revision at which the cursor finishes, not the one at which it started.
+    """
 
     def __init__(
         self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, live: bool, at: Revision | None

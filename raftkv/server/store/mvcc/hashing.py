@@ -40,7 +40,8 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# The number of keys in one read. So many job records fill about PIECE_BYTES, so few keys are read but left unused.
+# `hash_piece` reads this many keys at a time. That many records of the job queue fill about PIECE_BYTES, so few keys
+# are read without being hashed.
 PIECE_KEYS_READ: Final = 96
 # To hash keys at a past revision, the later events are searched for deletes. These two limits bound that search.
 # Reading this much takes tens of milliseconds.
@@ -111,9 +112,10 @@ class ContentHash:
 def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
     """Hash one piece: about PIECE_BYTES of keys or events from `place` on. Returns its checksum and the next place.
 
-    The pieces from FIRST_KEYS on cover the keys at the revision. Those from FIRST_EVENTS on cover the events up to it.
-    The last piece of each kind is followed by the first of the other kind. Equal data gives equal results. Members of
-    different versions compare both results, so their computation must never change.
+    Calls that start at the place FIRST_KEYS hash the keys at the revision. Calls that start at FIRST_EVENTS hash the
+    events up to it. After the last key the next place is FIRST_EVENTS, and after the last event it is FIRST_KEYS. Equal
+    data gives the same checksum and next place. Members of different versions compare both, so their computation must
+    never change.
 
     Raises Compacted (`after_compaction` gives the next place), FutureRevision, or Overloaded (retry with a newer
     revision).
@@ -164,7 +166,8 @@ def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after:
     Compacted, FutureRevision.
     """
     check_revision(mvcc, revision)
-    # Keys that were deleted after `revision` may be skipped too, so the scan does not search for them.
+    # It does no harm to also skip keys that were deleted after `revision`. So the scan gets an empty list of deleted
+    # keys, which saves the search for them.
     records, following = mvcc.scan(place[1:] or b"\0", None, revision, HEAD_ITEMS_PER_STEP, ())
     new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
     if following is not None and len(new) == len(records):

@@ -14,8 +14,8 @@ from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.records import POSITION, POSITION_BYTES, PUT_EVENT, revision_of
 
 _PAGES_PER_READ: Final = 4
-# `read_puts` examines this many in-memory events per requested put. Skipping that many takes about as long as the
-# caller needs to process one put.
+# `read_puts` examines at most this many in-memory events for each put that the caller asks for. Skipping that many
+# deletes takes about as long as the caller needs to process one put.
 _PASSED_PER_PUT: Final = 8
 _unpack_position = POSITION.unpack_from
 
@@ -83,7 +83,7 @@ def read_puts(mvcc: Mvcc, position: bytes, puts_max: int, bytes_max: int) -> tup
 
 
 def _layer_at(mvcc: Mvcc, revision: Revision) -> Overlay | None:
-    """The overlay that contains this revision. None if it is in the keyspace."""
+    """The overlay (in-memory layer of changes) that contains this revision. None if it is in the keyspace."""
     for layer in (mvcc.active, mvcc.frozen):
         if layer is not None and layer.log and revision_of(layer.log[0]) <= revision:
             return layer
@@ -100,7 +100,7 @@ def _first_in_overlays(mvcc: Mvcc) -> Revision:
 def _read_pages(
     mvcc: Mvcc, revision: Revision, sub: int, events_max: int, bytes_max: int
 ) -> tuple[list[bytes], Revision, int]:
-    """Events from the keyspace, and the revision and sub to continue at.
+    """Events from the keyspace, and the revision and sub revision to continue at.
 
     After the last event in the keyspace, reading continues at the first revision of the overlays.
     """
@@ -123,7 +123,9 @@ def _read_pages(
         at: tuple[Revision, int] = _unpack_position(window.resume)
         if found:
             last, last_sub = _unpack_position(found[-1])
-            at = max(at, (last, last_sub + 1))  # the key of a page may be the position of a compacted event
+            # A page keeps its key when compaction removes its first event, so the key may be too low to continue at.
+            # Reading always continues after the last event found.
+            at = max(at, (last, last_sub + 1))
         return found, *at
     return found, _first_in_overlays(mvcc), 0
 

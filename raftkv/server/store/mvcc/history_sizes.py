@@ -57,7 +57,7 @@ class HistorySizes:
 
     @property
     def total_bytes(self) -> int:
-        """What a compaction at the current revision would free. It is too low until `is_measured`."""
+        """The bytes that a compaction at the current revision would free. Too low until `is_measured` is true."""
         if self._oldest == self._mvcc.revision:
             return 0
         return self._mvcc.history_bytes_added - self._marks[self._oldest_mark()][1]
@@ -69,7 +69,7 @@ class HistorySizes:
 
     @property
     def uncertain_revision(self) -> Revision:
-        """Up to this revision there may be history that the samples have missed. 0 if there is none."""
+        """The newest revision whose history may be underestimated because it was only sampled. 0 if there is none."""
         return self._opened_at if self._has_skipped and self._opened_at > self._oldest else 0
 
     @property
@@ -78,7 +78,10 @@ class HistorySizes:
         return self._marks[0][0] <= self._oldest
 
     def measure(self) -> None:
-        """Measure older revisions, for a millisecond or two. The store must be readable."""
+        """Sample the history from before the store was opened, for a millisecond or two.
+
+        Do not call it while a log entry is partly applied.
+        """
         mvcc, events_read, bytes_read = self._mvcc, 0, 0
         while not self.is_measured and events_read < EVENTS_PER_STEP and bytes_read < BYTES_PER_STEP:
             revision, mark_bytes = self._marks[0]

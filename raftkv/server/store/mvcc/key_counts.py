@@ -15,7 +15,7 @@ ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]
 
 
 class KeyCounts:
-    """The number of keys per block. A block starts at a key and ends at the next start."""
+    """The number of keys per block. A block is the key range from one key in `_starts` up to the next."""
 
     __slots__ = ("_bounds", "_counts", "_starts")
 
@@ -32,7 +32,10 @@ class KeyCounts:
             self._counts[block] = count + by
 
     def count(self, start: bytes, end: bytes | None, scan_keys: ScanKeys) -> int | None:
-        """The number of keys in [start, end), where start < end. None: one more block was counted, so call it again."""
+        """The number of keys in [start, end), where start < end.
+
+        A call scans at most one block. It returns None if the count is not finished; call it again then.
+        """
         if self._bounds > BOUNDS_MAX:
             self._bounds, self._starts, self._counts = 0, [b"\0"], [None]
         first = self._begin_block(start)

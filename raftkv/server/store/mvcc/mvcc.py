@@ -60,8 +60,8 @@ class Indexes:
         self.counts = KeyCounts()
         self.gaps = Gaps()
         self.order = CreationOrder()
-        # Like `order`, but with only the keys that queue for a lock. It is created once a lock's prefix also contains
-        # unrelated keys.
+        # Like `order`, but it indexes only the keys of a lock's holders and waiters. It is created only when a lock's
+        # prefix turns out to contain unrelated keys too.
         self.entries: CreationOrder | None = None
 
     def created(self, key: bytes, revision: Revision) -> None:
@@ -109,23 +109,27 @@ class Mvcc:
         assert revision >= 1, "an empty store has revision 1"
         assert compact_revision <= revision, "the compacted revision exists"
         self.keyspace = keyspace
-        self.leases = leases  # updated with every put and delete of a key with a lease
+        self.leases = leases  # Every put and delete of a leased key updates the key list of its lease.
         self.indexes: Indexes | None = None  # The indexes are created when a request first needs one.
         self.sizes: RangeSizes | None = None  # This is set only while some role has a quota of bytes.
         self.active = Overlay()
         self.frozen: Overlay | None = None
         self.revision = revision
         self.compact_revision = compact_revision
-        # All keys that existed at this revision or later are still in HEAD of the keyspace.
+        # No delete after this revision has been committed to the keyspace. So a scan at this or a later revision need
+        # not search table PAST for deleted keys.
         self._deleted_revision = revision
         self._committed_history_bytes = 0
         self.sub = 0
         # True while a large log entry is only partly applied. The store must not be read then.
         self.is_applying = False
         self.keys_per_step = KEYS_PER_STEP
-        self.keys_scanned = 0  # a measure of the time that ranges have taken
-        self.events: list[bytes] = []  # The events of the entry that is being applied. The digest covers them.
-        self.stats = StoreStats()  # The watch hub replaces these counters with its own, which outlive the store.
+        self.keys_scanned = 0  # The keys that range reads have scanned so far. It approximates the time they took.
+        # The events of the log entry that is being applied. They are added to the store's digest, the running checksum
+        # that shows whether members have diverged.
+        self.events: list[bytes] = []
+        # watch/delivery.py replaces this object with its own, so that the counters survive when the store is replaced.
+        self.stats = StoreStats()
 
     @property
     def history_bytes_added(self) -> int:
@@ -276,7 +280,7 @@ class Mvcc:
         return self.revision
 
     def revision_in_progress(self) -> Revision:
-        """The revision that a range inside a transaction reports: already the next one after a change."""
+        """The revision that a range in a transaction reports: `revision + 1` once the transaction has changed a key."""
         return self.revision + 1 if self.sub else self.revision
 
     def get_at(self, key: bytes, revision: Revision) -> bytes | None:
@@ -287,7 +291,7 @@ class Mvcc:
         return self._superseded(key, revision)
 
     def is_unused(self, start: bytes, end: bytes | None) -> bool:
-        """Whether no layer has a key of this range, not even a deleted one. It takes a fraction of a scan's time."""
+        """Whether the range is empty in the keyspace and has no put or delete in an overlay. Faster than a scan."""
         if self.active.has_key_in(start, end) or (self.frozen is not None and self.frozen.has_key_in(start, end)):
             return False
         return self.keyspace.is_empty(HEAD, start, end)
@@ -399,7 +403,7 @@ class Mvcc:
         items_max: int,
         cut: bytes | None = None,
     ) -> tuple[list[bytes], bytes | None]:
-        """Update `merged` with the records of both overlays. Returns its keys in order, and the first one left out."""
+        """Update `merged` with the records of both overlays. Returns its sorted keys, and the key to continue at."""
         for layer in (self.frozen, self.active):
             if layer is not None and layer.head:
                 keys, left_out = layer.window(start, stop, items_max)
@@ -434,7 +438,8 @@ class Mvcc:
         newest = self.get(key)
         found: list[tuple[Revision, bytes | None]] = [] if newest is None else [(revision_of(newest), newest)]
         for pointer in self._pointers(key):
-            # The version that was current at `compact_revision` is kept; older ones may be half removed.
+            # Stop after the version that was current at `compact_revision`. Compaction may already have removed older
+            # events although their pointers still exist.
             if len(found) >= events_max or (found and found[-1][0] <= self.compact_revision):
                 break
             found.append((revision_of(pointer), self._event_at(pointer)))
@@ -469,7 +474,7 @@ class Mvcc:
         return record
 
     def _past_keys(self, start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
-        """Keys in the keyspace with superseded versions, in order, and the first one that was left out."""
+        """The keys with superseded versions in table PAST, in order, and the first key beyond `keys_max` (or None)."""
         found: list[bytes] = []
         position = version_index.seek_key(start)
         while True:
@@ -479,7 +484,8 @@ class Mvcc:
             key, encoded = version_index.decode_item(window.items[0])
             position = encoded + version_index.LAST_POSITION
             if version_index.is_long(encoded):
-                # Keys with the same long prefix are ordered by digest, so all of them are read and sorted.
+                # PAST stores a long key as a prefix plus a hash, so keys with the same prefix are out of order. All of
+                # them are read and sorted.
                 group, position = self._past_group(encoded[: version_index.PLAIN_KEY_BYTES])
             else:
                 group = [key]
@@ -492,7 +498,7 @@ class Mvcc:
                     found.append(member)
 
     def _past_group(self, prefix: bytes) -> tuple[list[bytes], bytes]:
-        """All keys that are stored under a truncated prefix, sorted, and the position after them."""
+        """All long keys that PAST stores under this truncated prefix, sorted, and the PAST key to continue at."""
         group: list[bytes] = []
         position = prefix
         while True:

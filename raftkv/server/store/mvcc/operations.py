@@ -86,7 +86,10 @@ def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[li
 
 
 def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int) -> Steps[list[list[Any]]]:
-    """Apply one TAKE. Returns the key-values, of which only the first may exceed `bytes_max`. Raises KeyTooLarge."""
+    """Apply one TAKE: delete the first keys of a prefix, or move them to another prefix. Raises KeyTooLarge.
+
+    Returns their key-values, up to `bytes_max` in total. The first one is returned even if it is larger.
+    """
     _, _, _, prefix, limit, new_prefix = command
     budget, records = ReplyBudget(limit, bytes_max), list[bytes]()
     start, end, window = prefix, range_bound(prefix, prefix_range_end(prefix)), limit

@@ -1,4 +1,4 @@
-"""One layer of changes that are applied but not committed yet, as dicts in front of the keyspace.
+"""An overlay: an in-memory layer of changes that are applied but not yet committed to the keyspace (the tables).
 
 Only apply writes to it. Once frozen for a commit, it never changes, so the commit thread can read it without a lock.
 Keys are kept in a few sorted runs of decreasing length. So a put costs one list append, and a range read only sorts the
@@ -21,9 +21,10 @@ MISSING: Final = b"\0missing"
 
 
 class Overlay:
-    """One layer.
+    """One in-memory layer of changes.
 
-    `head`: newest record per key, None when deleted. `log`: all events in order. `past`: pointers per key.
+    `head` maps each changed key to its newest record, or to None if it is deleted. `log` has all events in order.
+    `past` maps a key to pointers, which give the positions of its superseded versions and tombstones.
     """
 
     __slots__ = ("deleted_revision", "head", "log", "past", "runs", "size_bytes", "superseded_bytes", "unsorted")
@@ -32,8 +33,9 @@ class Overlay:
         self.head: dict[bytes, bytes | None] = {}
         self.log: list[bytes] = []
         self.past: dict[bytes, bytes | list[bytes]] = {}  # Most keys have one pointer, which is stored without a list.
-        self.unsorted: list[bytes] = []  # keys of `head` that are in no run yet
-        self.runs: list[list[bytes]] = []  # disjoint, each sorted, each more than twice as long as the next
+        self.unsorted: list[bytes] = []  # The keys of `head` that `sort_keys` has not added to `runs` yet.
+        # Sorted lists of keys. No key is in two lists, and each list is more than twice as long as the next.
+        self.runs: list[list[bytes]] = []
         self.size_bytes = 0
         # The size of the versions that this layer's events have superseded, plus its tombstones.
         self.superseded_bytes = 0
@@ -41,7 +43,7 @@ class Overlay:
 
     @property
     def growth_bytes(self) -> int:
-        """About how many bytes committing this layer adds: all its events in LOG, plus the net growth of HEAD."""
+        """About how many bytes a commit of this layer adds: its events in table LOG, plus the growth of table HEAD."""
         events_bytes = self.size_bytes - len(self.log) * (RECORD_OVERHEAD_BYTES - INDEX_BYTES)
         return events_bytes + max(0, events_bytes - self.superseded_bytes)
 
@@ -74,7 +76,7 @@ class Overlay:
         return log[number] if number < len(log) and log[number].startswith(position) else None
 
     def pointers(self, key: bytes) -> list[bytes]:
-        """The pointers of a key, ascending."""
+        """The pointers to a key's superseded versions and tombstones in this layer, oldest first."""
         held = self.past.get(key)
         if held is None:
             return []

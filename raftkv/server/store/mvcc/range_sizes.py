@@ -25,7 +25,7 @@ def charge(key_bytes: int, value_bytes: int) -> int:
 
 
 def size_of(record: bytes | None) -> int:
-    """The charge for a record. 0 for None."""
+    """The bytes that a record counts against a quota. 0 for None."""
     if record is None:
         return 0
     key_bytes: int = unpack_header(record)[6]

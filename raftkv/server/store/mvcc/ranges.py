@@ -34,7 +34,8 @@ from raftkv.wire.commands import (
 )
 
 MERGED_PER_STEP: Final = 1024
-# Counted per record in addition to its size, because packing 4 MiB of very small records would take too long.
+# Each record counts this much more than its size against the reply's size limit. Otherwise a reply of 4 MiB could hold
+# so many small records that serializing it would take too long.
 RECORD_COST_BYTES: Final = 64
 
 
@@ -134,7 +135,7 @@ def check_revision(mvcc: Mvcc, revision: Revision) -> None:
 
 
 def compacted(revision: Revision, compact_revision: Revision) -> Compacted:
-    """The error for a compacted revision. It contains the compacted revision of the store."""
+    """The error for a read of compacted history. It tells the client up to which revision the store is compacted."""
     return Compacted(
         f"revision {revision} has been compacted, up to {compact_revision}",
         details={"compact_revision": compact_revision},
@@ -142,7 +143,7 @@ def compacted(revision: Revision, compact_revision: Revision) -> Compacted:
 
 
 def range_bound(key: bytes, range_end: bytes) -> bytes | None:
-    """The exclusive end of a range of the protocol. None: to the end of all keys."""
+    """Convert a request's `key` and `range_end` to an exclusive end key. None means that there is no upper bound."""
     if not range_end:
         return key + b"\0"
     return None if range_end == b"\0" else range_end
@@ -188,14 +189,17 @@ class RangeCursor:
         self._key_values: list[KeyValueItems] = []
         self._is_merging = False
         self._merged: list[bytes] = []
-        self._full = self._count_only  # no later record can be in the answer
+        self._full = self._count_only  # True once no further record can be added to the answer.
         self._more = False
         self._count = 0
         # True once a step has counted keys beyond the limit. Any further keys are counted with key_counts.py.
         self._is_long = False
-        self._gained = 0  # The keys created minus the keys deleted between the range's revision and `_position`.
+        # How much the number of keys in the range has grown since the revision that is read. It covers the events up to
+        # `_position`, and is subtracted from the current count.
+        self._gained = 0
         self._position = b""
-        # As in etcd, SORT_NONE applies the limit before sorting by another target (its range.go fetches limit + 1).
+        # With SORT_NONE and a sort target other than the key, etcd reads only the first limit + 1 keys and sorts those
+        # (its range.go). `_fetch_max` imitates that.
         self._fetched = 0
         self._fetch_max = 0
         if order == SORT_NONE and target != SORT_KEY and self._limit and self._bounds is None:
@@ -303,7 +307,10 @@ class RangeCursor:
             self._full = 0 < self._fetch_max == self._fetched
 
     def _merge_step(self) -> None:
-        """Merge the next records. Before the end of the range, this drops those that cannot be in the answer."""
+        """Merge the next sorted records.
+
+        If the scan has not finished, the merge only saves memory: it drops the records that cannot be in the answer.
+        """
         assert self._sorter is not None, "there is a sorter"
         records = self._sorter.take()
         fit = self._budget.take(records)
@@ -312,8 +319,8 @@ class RangeCursor:
             self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
         if self._budget.more or self._sorter.exhausted:
             if self._budget.more and self._next is not None:
-                # The first record that did not fit is kept too. Otherwise a shorter record that sorts after it could
-                # enter the answer.
+                # The first record that did not fit is kept too, so that the next merge also stops at it. Otherwise a
+                # shorter record that sorts after it could fit, and the answer would skip a record.
                 self._merged.append(records[len(fit)])
             self._is_merging = False
             self._more = self._more or self._budget.more
