@@ -5,7 +5,7 @@
     LocalApi, status, reports            what all of the above may ask
     Member                               log, store, consensus core, service, peers
 
-No part knows those above it. Where one needs something from above, the server passes it a function.
+Each row is a layer, and no layer knows those above it. If it needs something from above, the server passes a function.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3
 
 
 class Server:
-    """One member with its ports, its console and its upkeep of jobs. Needs a running event loop."""
+    """One member with its ports, its console and the task that handles job timeouts. Needs a running event loop."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Server:
         member.replica_loop.on_housekeeping = self._on_housekeeping
 
     async def start(self) -> None:
-        """Listen and join the others. Raises ConfigError if an address cannot be used."""
+        """Open the ports and connect to the other members. Raises ConfigError if an address cannot be used."""
         member, config = self.member, self.member.config
         await member.peers.start(*config.listen_peer)
         await self.client_port.start(*config.listen)
@@ -111,7 +111,9 @@ class Server:
         )
 
     async def shut_down(self, deadline: float) -> None:
-        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two.
+        """Transfer leadership, finish the requests in flight, close all parts, and sync the data.
+
+        `deadline` (event loop time) limits the transfer and the wait for requests.
 
         If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
         """
@@ -124,7 +126,8 @@ class Server:
         member.peers.announce_stop()
         member.raft.begin_shutdown()
         await self.client_port.begin_shutdown()
-        # Clients of etcd move to other members while there is still a leader, so that they wait only once.
+        # End the waiting calls now, so that etcd clients move to other members while there is still a leader. Otherwise
+        # they would wait twice: for this shutdown, and then for the new leader.
         self.api.end_waits()
         await self.client_port.finish_calls()
         await member.defragmentation.close(ShuttingDown())
@@ -174,7 +177,8 @@ class Server:
             gateway=gateway,
             console=ConsoleLoader(api, self._reports),
             budget=buffers.budget,
-            request_bytes_max=lambda: 2 * (api.limits.frame_bytes_max + MIB),  # base64 turns three bytes into four
+            # A JSON request may be larger than a native one, because base64 turns three bytes into four.
+            request_bytes_max=lambda: 2 * (api.limits.frame_bytes_max + MIB),
         )
         port = ClientPort(
             lambda: NativeConnection(api, buffers),
@@ -212,7 +216,10 @@ class Server:
         )
 
     def _log_limit_conflicts(self) -> None:
-        """Log conflicting limits at startup and after each change. Before the member is ready, they may be outdated."""
+        """Log conflicts between limits, at startup and after each change.
+
+        Nothing is logged until the member is ready, because its store may have outdated limits until then.
+        """
         in_force = self.member.service.limits_in_force
         if in_force is self._compared_limits or not self.view.readiness()[0]:
             return

@@ -1,8 +1,8 @@
-"""One turn of a member: it runs the scheduled steps (`RunQueue`), then the core's `Effects` (etcd's Ready).
+"""One pass ("turn") of a member's main loop: the scheduled steps (`RunQueue`), then Raft's `Effects` (etcd's Ready).
 
 Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply,
-answer (raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the
-daemon's event loop and in the simulator. Client requests are handled in service.py.
+answer (raft/effects.py). Slow work runs behind the interfaces in ports.py and reports back by callback. So this file
+runs unchanged in the daemon's event loop and in the simulator. Client requests are handled in service.py.
 """
 
 from collections import deque
@@ -37,17 +37,17 @@ class RunQueue:
     Code that creates work for a step, or unblocks it, schedules that step. Steps are never polled for work.
     `Replica.turn` carries out the scheduled steps in this order:
 
-        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these
-                    commands go to the front of their queue
-        WRITES      propose what is queued as log entries
-        READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
-        PORTIONS    go on with reads that have large answers, and with counting the keys of a new quota
+        LEASES      propose checkpoints of the leases' remaining TTLs, and request a ReadIndex round before leases
+                    expire. This step is first, because its commands go to the front of the write queue
+        WRITES      propose the queued writes as log entries
+        READ_ROUNDS start a ReadIndex round, and answer the reads and lease requests whose read index is applied
+        PORTIONS    continue reads that have large answers, and continue counting the keys of a new quota
         WATCHES     start watches, deliver events
-        then        what the core asks for: send, save, apply, answer; last, the sync of the journal
+        then        execute the Raft core's effects (send, save, apply, answer), and finally sync the journal
 
-    Applying entries allows the next entry and the next read round to start, so a turn repeats the steps once if they
-    were scheduled meanwhile. Each tick schedules all steps. That ends purely timed waits, such as the pause after a
-    refused proposal.
+    Applying entries may allow the leader to propose another entry, or a ReadIndex round to start. So a turn runs the
+    steps a second time if they were scheduled meanwhile. Each tick schedules all steps, so that work which only waits
+    for time to pass continues, for example after a refused proposal.
     """
 
     __slots__ = ("due", "is_awake", "turn", "wake")
@@ -56,13 +56,14 @@ class RunQueue:
         self.due = 0
         self.is_awake = False  # True while a call of `Replica.turn` is scheduled or running.
         self.wake: Callable[[], None] = lambda: None  # Asks the event loop to call `Replica.turn` soon.
-        self.turn: Callable[[], None] | None = None  # Runs a turn at once. The caller sets `is_awake` first.
+        # Calls `Replica.turn` at once. The caller must set `is_awake` first.
+        self.turn: Callable[[], None] | None = None
 
     def schedule(self, steps: int = ALL) -> None:
         """Schedule `steps` (a bit mask of LEASES, WRITES, ...) for the next `Replica.turn`.
 
-        The default, all steps, is for events that may unblock any of them: a client reads its answers again, the disk
-        has room, or the role has changed.
+        By default all steps are scheduled. That is for events that may unblock any step: a slow client resumes reading
+        its answers, the disk has free space again, or the Raft role has changed.
         """
         if not self.is_awake:
             self.wake()
@@ -70,7 +71,7 @@ class RunQueue:
 
 
 class ReplicaListener(Protocol):
-    """Handles the requests and receives the results (service.py)."""
+    """The part of a member that handles client requests (service.py). `Replica` reports results to it."""
 
     run_queue: RunQueue
 
@@ -89,10 +90,10 @@ class ReplicaListener(Protocol):
 
 
 class Replica:
-    """Drives a Raft core with a journal, a network and a state machine. One owner; nothing here blocks.
+    """Drives a Raft core with a journal, a network and a state machine. It is not thread-safe, and never blocks.
 
-    The inputs (`receive`, `on_*`) request a turn if there is work. An owner that calls `raft` directly must request the
-    turn itself.
+    The input methods (`receive`, `on_*`) schedule a call of `turn` if there is work. Code that calls `raft` directly
+    must schedule that call itself.
     """
 
     __slots__ = (
@@ -143,10 +144,11 @@ class Replica:
         self._defers_apply = False  # True while applying the backlog is deferred, see `_may_defer_apply`.
         self._has_steps = False  # True if the current `turn` began with work scheduled in the RunQueue.
         self._backlog: deque[Entry] = deque()  # Entries that are committed but not applied.
-        # For each pending save: its ticket, its save id, and the messages to send once it is durable.
+        # For each pending save: its number in the journal (ticket), its id in the Raft core, and the messages to send
+        # once it is durable.
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()
         self._must_sync = False  # True if there were saves since the last sync.
-        # The snapshot that is offered to the core. It stays open while followers may need it.
+        # The snapshot that the Raft core may send to followers. It stays open while they may need it.
         self._snapshot: SnapshotReader | None = None
         self._making_snapshot = False
         self._installing: SnapshotMeta | None = None
@@ -186,7 +188,7 @@ class Replica:
         assert self._making_snapshot, "only one snapshot is made at a time"
         self._making_snapshot = False
         if reader is None:
-            self.raft.withdraw_snapshot()  # the core asks again while a follower needs one
+            self.raft.withdraw_snapshot()  # The Raft core requests a snapshot again if a follower still needs one.
         else:
             self._close_snapshot()
             self._snapshot = reader
@@ -221,12 +223,14 @@ class Replica:
         self._has_steps = bool(self._run_queue.due)
         if self._has_steps:
             self._defers_apply = False
-        for _ in range(2):  # applied entries let the next entry and the next read round start
+        # Applying entries may unblock the next proposal or ReadIndex round, so the steps may run twice.
+        for _ in range(2):
             self._listener.step(now_ms)
             self._carry_out_all()
             if self._backlog and not self._defers_apply:
                 self._apply_backlog()
-                self._carry_out_all()  # applying may cause new effects, as when a recorded member is added
+                # Applying may cause new effects: once a new member is recorded, the leader proposes adding it.
+                self._carry_out_all()
             if not self._run_queue.due & REQUESTS:
                 break
         if self._must_sync:
@@ -235,7 +239,7 @@ class Replica:
             self._sync()
 
     def compare_digests(self) -> None:
-        """Once per tick, before `Raft.tick`: report and compare digests.
+        """Exchange and compare digests, the running hashes of the applied changes. Call it before each `Raft.tick`.
 
         Raises Diverged: then this member must stop at once.
         """
@@ -252,9 +256,9 @@ class Replica:
         """Delete log entries that are durable in the state machine and not kept for slow followers."""
         raft, limits = self.raft, self._limits
         if raft.has_effects:
-            return  # a restored log must be saved before it is compacted
+            return  # The pending effects may include a log reset by a snapshot, which must be saved before compacting.
         if self._making_snapshot and raft.log.held_bytes <= limits.log_held_bytes_max:
-            return  # the log must still start at or before the end of the snapshot being made
+            return  # A follower that gets the snapshot being made will need the entries after it, so keep them.
         index = raft.compactable_index(
             retained_entries_max=limits.log_retained_entries_max, retained_bytes_max=limits.log_retained_bytes_max
         )
@@ -266,7 +270,7 @@ class Replica:
             self._journal.compact(raft.log.start_index, raft.log.start_term)
 
     def release_snapshot(self) -> None:
-        """Close the offered snapshot if it is not being sent to any follower."""
+        """Close the snapshot that was made for followers, unless it is being sent to one."""
         if self._snapshot is not None and not self.raft.snapshot_in_use:
             self.raft.withdraw_snapshot()
             self._close_snapshot()
@@ -309,7 +313,8 @@ class Replica:
         for reported in effects.digests:
             self.digests.on_peer_digest(reported)
         if effects.role_change is not None:
-            # Last, so that writes committed in this batch are answered before the other pending ones are refused.
+            # The role change comes last, because it may fail pending writes. The writes that these effects commit must
+            # be answered first.
             self._listener.on_role_change(effects.role_change)
 
     def _save(self, effects: Effects) -> None:
@@ -331,9 +336,9 @@ class Replica:
     def _may_defer_apply(self, effects: Effects) -> bool:
         """Whether a follower may collect small entries that arrive one by one, to apply them together.
 
-        It may if none of its clients waits for them. Applying them singly takes longer, and uses the CPU just when the
-        leader needs it to answer. Deferred entries are applied on the next tick or request, or when a message commits
-        the last one without bringing a new entry.
+        It may if none of its clients waits for them. Applying them one by one takes longer. It also uses the CPU just
+        when a leader on the same machine needs it to answer the client. Deferred entries are applied on the next tick
+        or request, or when a message commits the last one without bringing a new entry.
         """
         return (
             len(effects.entries) == len(effects.committed) == 1
@@ -345,9 +350,9 @@ class Replica:
     def _apply_backlog(self) -> None:
         """Apply committed entries, up to `apply_budget_bytes` per call.
 
-        Applying stops earlier in three cases. The first two are a running snapshot installation and a store that has no
-        room until its commit ends. All steps are scheduled when either is over. The third is a large entry that is
-        applied in parts. It continues in the next turn, so that heartbeats are sent and received meanwhile.
+        Applying pauses while a snapshot is being installed, or while the store has too much uncommitted data. All steps
+        are scheduled when either is over. Applying also stops after each part of a large entry. It continues in the
+        next call of `turn`, so that heartbeats are sent and received meanwhile.
         """
         if self._installing is not None:
             return

@@ -84,7 +84,7 @@ class Redirects:
     __slots__ = ("_bootstrap_names", "_raft", "_state_machine")
 
     def __init__(self, raft: Raft, state_machine: StateMachine, bootstrap_names: Mapping[NodeId, str]) -> None:
-        """`bootstrap_names`: member names by id, used until the log has published the members."""
+        """`bootstrap_names` maps member ids to names. It is used until the store has the members' records."""
         self._raft = raft
         self._state_machine = state_machine
         self._bootstrap_names = bootstrap_names
@@ -124,7 +124,8 @@ class VersionGate:
     """Refuses writes that some member's version does not know yet, as in the middle of an upgrade.
 
     Members publish their version through the log (PUBLISH_MEMBER). A member that has published none is ignored: if it
-    is too old, it stops at the first entry that it does not know. `since`: the version that introduced each write.
+    is too old, it stops at the first entry that it does not know. `since` maps each kind of write to the version that
+    introduced it.
     """
 
     __slots__ = ("_known_to_all", "_since", "_state_machine")
@@ -188,17 +189,21 @@ LACKS_ENTRIES = (
     "it does not vote until a leader that a majority of the others has elected sends them"
 )
 
-# While this many of its entries are not applied yet, the leader queues writes for the next entry. One entry of 256
-# requests costs a quarter as much as four entries of 64. With two entries in flight, the leader's disk and the
-# followers work in parallel.
+# While this many proposed entries are not applied yet, the leader collects new writes instead of proposing them. That
+# makes entries larger: one entry of 256 requests costs a quarter as much as four entries of 64. The limit is two, not
+# one, so that the leader's disk and the followers work in parallel.
 ENTRIES_IN_FLIGHT_MAX = 2
 SWEEP_INTERVAL_MS = 500
-# A member that had no tick for this long counts as paused. Clients renew a lease after a third of its TTL, so a shorter
-# pause leaves them more than a third of even the shortest TTL.
+# A member that had no tick for this long counts as paused, and the pause is not counted against leases. A shorter pause
+# is harmless: clients renew a lease after a third of its TTL, so more than a third of even the shortest TTL remains.
 PAUSE_MS_MIN = 500
-OLD_LEADER_GRACE_DIVISOR = 4  # Answers from the previous leader are awaited for an election timeout divided by this.
-READ_ROUND_TIMEOUT_MS = 500  # The election timeout is used instead if it is longer.
-BACKUP_CONFIRMATION_MS_MAX = 10_000  # A member that needs longer to catch up leaves the backup to another member.
+# After a leader change, a member waits for the old leader's answers to forwarded requests. It waits for the election
+# timeout divided by this.
+OLD_LEADER_GRACE_DIVISOR = 4
+# A follower repeats an unanswered ReadIndex request after this time, or after the election timeout if that is longer.
+READ_ROUND_TIMEOUT_MS = 500
+# A member refuses a backup if it cannot confirm within this time that it is up to date.
+BACKUP_CONFIRMATION_MS_MAX = 10_000
 # On a full disk, the number of logins is limited to the size of a WAL segment divided by this. A login takes about 200
 # bytes of the log.
 SEGMENT_BYTES_PER_LOGIN = 4_096
@@ -228,8 +233,9 @@ class Service:
         self._state_machine = state_machine
         self._limits = limits
         self._redirects = Redirects(raft, state_machine, bootstrap.names)
-        self._store_check = StoreCheck(raft, state_machine)  # Its `why_missing` returns None once there is a store.
-        # False once `no_store` has returned None. The hot path checks this flag to avoid that call.
+        self._store_check = StoreCheck(raft, state_machine)  # Tells whether the store holds the cluster's data yet.
+        # This becomes False for good once the store holds the cluster's data. The hot path checks it first, because
+        # that is cheaper than calling `no_store`.
         self.may_lack_store = True
         self._version_gate = VersionGate(state_machine)
         self._shares = Shares()
@@ -261,18 +267,19 @@ class Service:
         # The replicated time at which this member began to lead. None if it does not lead.
         self._clock_base_ms: Milliseconds | None = None
         self._leader_since_ms: Milliseconds = 0
-        # One election timeout after the last tick at which a leader was known.
+        # Until this time, a missing leader counts as a normal failover. It is one election timeout after the last tick
+        # at which a leader was known.
         self._failover_until_ms: Milliseconds = 0
         self._next_sweep_ms: Milliseconds = 0
         self.is_closing = False
-        # The error for new writes. The owner sets it while the disk is full.
+        # New writes fail with this error. The member's main loop sets it while the disk is full.
         self.write_block: RaftKVError | None = None
         self.read_block: Unreachable | None = None  # the error for linearizable reads while this member cannot catch up
         self._logins_while_full = 0
         self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
         self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
         self.answer_report: Callable[[Command], Answer] = lambda command: failure(Unsupported())
-        """Answers the REPORT of another member. Set by the owner."""
+        """Answers a REPORT query, by which another member asks for this member's state. Set from outside this class."""
 
     # Called by the protocol handlers.
 
@@ -300,7 +307,8 @@ class Service:
             return None
         details: dict[str, Any] = {"lacks": "store"}
         if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
-            # The empty member list tells clients that the cluster is just starting, so they wait longer.
+            # This error has an empty member list, because the store lists no members yet. Clients conclude from it that
+            # the cluster is just starting, and wait longer.
             error = self.not_leader_error()
             error.details.update(details)
             return error
@@ -313,8 +321,8 @@ class Service:
         refusal = self._refusal_of_writes(group)
         store = self._state_machine.store
         if refusal is None and group.caller.user is None and store.auth.enabled:
-            # Apply would refuse it as well, but clients that are not logged in must not fill the log. Members need no
-            # login.
+            # Applying the write would refuse it too, but clients that are not logged in must not be able to fill the
+            # log. The members' own writes need no login.
             refusal = None if group.commands[0][0] in SYSTEM_WRITES else UserEmpty()
         if refusal is None:
             refusal = self._version_gate.refusal(group.commands)
@@ -361,7 +369,7 @@ class Service:
         self._serve([group])
 
     def submit_lease_request(self, group: Group) -> None:
-        """KEEP_ALIVE and LEASE_TTL. Only the leader can answer them; other members refuse and name the leader."""
+        """Handle KEEP_ALIVE and LEASE_TTL requests. Only the leader answers them; other members refuse and name it."""
         pending = self._pending_reads.lease_commands + self._lessor.pending_commands
         refusal = self._refusal_on_follower() or refusal_of_reads(self._limits, pending + len(group.commands))
         if refusal is not None:
@@ -381,7 +389,10 @@ class Service:
             self.submit_reads(group)
 
     def forward(self, group: Group) -> None:
-        """Like submit_writes or submit_lease_request, but a follower sends the requests on to the leader, once."""
+        """Like `submit_writes` or `submit_lease_request`, but a follower forwards the requests to the leader.
+
+        A forwarded request is not forwarded again.
+        """
         raft = self._raft
         if raft.role == LEADER or raft.leader == NO_NODE or self.is_closing:
             self._submit_forwarded(group)
@@ -400,7 +411,7 @@ class Service:
             self.run_queue.schedule()
 
     def ask_member(self, group: Group, member: NodeId) -> None:
-        """Send a REPORT query to another member. A member of an older version refuses it."""
+        """Ask another member for its state with a REPORT query. A member of an older version refuses the query."""
         assert group.commands[0][0] == REPORT, "writes go to the leader"
         self._forwarding.send(group, member, self.now_ms)
 
@@ -424,11 +435,11 @@ class Service:
 
     @property
     def access(self) -> Access:
-        """Permissions at the applied state, for requests that a handler answers without this class."""
+        """The users' permissions in the applied state, for requests that a protocol handler answers itself."""
         return self._state_machine.store.access
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """See `Store.is_request_of_another`. The answer reflects the applied state."""
+        """Whether a pool request belongs to another user, in the applied state. See `Store.is_request_of_another`."""
         return self._state_machine.store.is_request_of_another(request_id, user)
 
     def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
@@ -455,7 +466,8 @@ class Service:
         `problem` is "full", "stalled", or empty. `takes_entries` says whether the leader's entries can still be stored.
         """
         raft, store = self._raft, self._state_machine.store
-        # A leader has all entries in memory. But no member applies them while its store waits for a commit.
+        # A leader needs no disk to get entries, because it has them in memory. But any member stops applying entries
+        # while its store has too much data that is not written to disk yet.
         cannot_apply = not store.has_room and store.applied_index < raft.commit_index
         cannot_receive = not takes_entries and not raft.is_leader
         if not (problem and (cannot_apply or cannot_receive)):
@@ -513,7 +525,7 @@ class Service:
             self.run_queue.schedule(PORTIONS)
 
     def tick(self, now_ms: Milliseconds) -> None:
-        """Several times a second: deadlines, leases, and the writes that members make themselves."""
+        """Check deadlines and leases, and propose the member's own writes. Call it several times a second."""
         if now_ms - self.now_ms >= PAUSE_MS_MIN:
             self._on_pause(now_ms)
         self.now_ms = now_ms
@@ -538,13 +550,15 @@ class Service:
         self._reconfiguration.tick(now_ms)
         raft = self._raft
         if raft.role != LEADER:
-            # A follower's ReadIndex message may be lost. A leader repeats its round with each heartbeat.
+            # A follower's ReadIndex message may be lost, so it is sent again. A leader needs no retry here, because
+            # each heartbeat repeats its round.
             self._pending_reads.retry_round(now_ms, max(READ_ROUND_TIMEOUT_MS, raft.election_timeout_ms))
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
-            # Watches are not ended at once: just after a leader fails, the answers to the first pre-vote may still be
-            # in flight. etcd's Go client retries a read that fails in this way, but not a watch.
+            # Watches end only after an election timeout without a leader. Just after a leader fails, a majority may
+            # only seem unreachable, because the first pre-vote is not answered yet. Failing reads early is harmless,
+            # because etcd's Go client retries them. It does not retry a watch.
             if self.is_leaderless:
                 self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
@@ -564,7 +578,8 @@ class Service:
         """
         pause_ms = now_ms - self.now_ms
         if self._clock_base_ms is not None:
-            self._leader_since_ms += pause_ms  # Replicated time advances only while a leader is running.
+            # Leave the pause out of replicated time, the cluster's clock that the leader writes into each entry.
+            self._leader_since_ms += pause_ms
             self._lessor.on_pause(pause_ms, now_ms)
 
     def begin_shutdown(self) -> None:
@@ -584,7 +599,7 @@ class Service:
         return waiting == 0 and not self._forwarding.has_requests and not self._lessor.due
 
     def on_store_replaced(self) -> None:
-        """A snapshot replaced the store: unfinished ranges cannot continue, the client asks another member."""
+        """A snapshot has replaced the store. Fail the unfinished range reads, so that clients ask another member."""
         self._read_executor.refuse_all(Overloaded("this member is installing a snapshot"))
 
     @property
@@ -618,10 +633,10 @@ class Service:
         self._forwarding.on_peer_reset(peer)
 
     def on_peer_connected(self, peer: NodeId) -> None:
-        """A connection to or from that member is open.
+        """Handle a newly opened connection to or from `peer`.
 
-        If it is the leader, the ReadIndex request or its answer may have been dropped while there was none. So the
-        round starts again at once, instead of after an election timeout.
+        If `peer` is the leader, a ReadIndex request or its answer may have been dropped while there was no connection.
+        So the request is repeated at once, instead of after an election timeout.
         """
         if peer == self._raft.leader:
             self._pending_reads.retry_round(self.now_ms, after_ms=0)
@@ -631,7 +646,7 @@ class Service:
 
     @property
     def waits_for_apply(self) -> bool:
-        """Whether a read, a watch or a wait may need the next entry."""
+        """Whether a client's read, watch or wait for a condition may need the next entry to be applied."""
         return bool(self._pending_reads.pending_commands) or self._state_machine.watches.is_active
 
     def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None:
@@ -652,7 +667,8 @@ class Service:
         if self._state_machine.watches.dirty:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
-            # Everything of earlier terms is applied: replicated time now follows this member's monotonic clock.
+            # All entries of earlier terms are applied. So the cluster's replicated time can continue from its stored
+            # value, by this leader's monotonic clock.
             self._clock_base_ms = store.clock_ms
             self._leader_since_ms = self.now_ms
             self._lessor.become_leader(raft.term, self.now_ms)
@@ -664,7 +680,7 @@ class Service:
                 self.on_read_confirmed((self.now_ms - self._pending_reads.round_since_ms) / 1000)
         self._serve_confirmed()
         if self._pending_reads.pending_commands:
-            self.run_queue.schedule(READ_ROUNDS)  # the next round can start
+            self.run_queue.schedule(READ_ROUNDS)  # The waiting reads can start the next ReadIndex round now.
 
     def on_reads_failed(self, contexts: Sequence[int]) -> None:
         """ReadIndex rounds cannot be confirmed any more: refuse their requests."""
@@ -708,7 +724,7 @@ class Service:
         return self._redirects.not_leader_error()
 
     def _refusal_on_follower(self) -> RaftKVError | None:
-        """Only the leader takes writes and lease requests, until it shuts down."""
+        """The error for a write or lease request; None if this member leads, has a store and is not stopping."""
         if self.is_closing:
             return self._redirects.shutting_down()
         if self._raft.role != LEADER:
@@ -742,15 +758,15 @@ class Service:
         if self.write_block is None:
             self._logins_while_full = 0
         elif command[0] == ISSUE_TOKEN and isinstance(self.write_block, NoSpace) and self._state_machine.store.has_room:
-            # Logins are allowed on a full disk, because etcd clients cannot read without a token. Their number is
-            # limited, so that most of the last segment stays free for elections.
+            # Logins are allowed on a full disk, because etcd clients cannot read without a token. Each login is a log
+            # entry. Their number is limited, so that most of the preallocated WAL segment stays free for elections.
             self._logins_while_full += 1
             if self._logins_while_full <= self._limits.wal_segment_bytes // SEGMENT_BYTES_PER_LOGIN:
                 return None
         return self.write_block
 
     def _submit_first(self, group: Group) -> None:
-        """Queue a lease command or a compaction by size ahead of all client writes, so that load does not delay it."""
+        """Queue a lease command or a space-freeing compaction ahead of client writes, so load cannot delay it."""
         refusal = self._refusal_on_follower() or self.write_block
         if refusal is not None:
             group.refuse(refusal)
@@ -769,8 +785,9 @@ class Service:
     def _propose_entries(self) -> None:
         """Propose queued writes, one log entry at a time.
 
-        Writes wait while enough entries are in flight, the store has no room, or leadership is being transferred. Near
-        the quota, large writes also wait until compaction has freed space (space.py).
+        Writes wait while ENTRIES_IN_FLIGHT_MAX entries are not applied yet, the store has too much uncommitted data, or
+        leadership is being transferred. Near the quota, large writes also wait until compaction has freed space
+        (space.py).
         """
         queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
         while (
@@ -795,7 +812,10 @@ class Service:
                 space.credit_bytes -= len(data)
 
     def _clock_ms(self) -> Milliseconds:
-        """Replicated time. It advances only while there is a leader, and never goes back (apply takes the maximum)."""
+        """The replicated time: the cluster's clock, which the leader writes into each entry.
+
+        It advances only while there is a leader. It never goes back, because the store keeps the highest applied value.
+        """
         if self._clock_base_ms is None:
             return self._state_machine.store.clock_ms
         return self._clock_base_ms + self.now_ms - self._leader_since_ms

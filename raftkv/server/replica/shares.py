@@ -1,10 +1,10 @@
 """The leader refuses writes that exceed a role's quota, or that take too large a part of a cluster-wide limit.
 
-These rules are not part of apply. So they hold in every store format, a refused write does not reach the log, and apply
-does not depend on sizes that each member counts at its own pace. What an admitted write may use is claimed until it is
-answered, so that a burst cannot exceed a limit. A password that apply would drop is refused here, too.
+These rules are checked before proposing, not when applying. So they hold in every store format, refused writes stay out
+of the log, and applying does not depend on usage that each member counts at its own pace. An admitted write counts as
+used until it is answered, so a burst cannot exceed a limit. A password that applying would discard is refused, too.
 
-The errors are the same as for a full cluster, because all raftkv and etcd clients can handle those.
+The errors are those for an exhausted cluster-wide limit, because all raftkv and etcd clients can handle them.
 """
 
 from typing import Final, Hashable, Sequence
@@ -25,11 +25,15 @@ from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
 
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
-"""RESERVED writes may exceed a quota by at least this much, even if RESERVE_PERCENT of it is less."""
-SHORT_LEASE_MS: Final = 60_000
-"""A lease up to this TTL counts as a lock, and may use half of the leases that are kept for RESERVED writes.
+"""The minimum amount by which RESERVED writes may exceed a role's quota. It applies if RESERVE_PERCENT gives less.
 
-This is for etcd clients and older clients, which cannot send RESERVED.
+A client marks a write as RESERVED if it must succeed despite an exhausted quota, such as the result of a job.
+"""
+SHORT_LEASE_MS: Final = 60_000
+"""A lease with at most this TTL is assumed to be for a lock.
+
+Some leases are kept free for writes that are marked RESERVED. Short leases may use half of those without the mark,
+because etcd clients and older clients cannot set it.
 """
 RESERVED_SHARE_PERCENT: Final = 85
 """The percentage of the available leases that one user may hold when it sends RESERVED writes.
@@ -39,7 +43,9 @@ It is below 100 - RESERVE_PERCENT, so that one user cannot take the leases that 
 WIDE_SHARE_PERCENT: Final = 90
 """The percentage of the available pool requests that one pool, or one tenant across all pools, may hold.
 
-It exceeds the percentage for one tenant in one pool, so a tenant at that limit does not block the whole pool.
+Here "available" means those that are unused, plus those that this pool or tenant already holds.
+
+It is above SHARE_PERCENT, the limit for one tenant in one pool, so a tenant at that limit does not block the pool.
 """
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
@@ -56,11 +62,11 @@ Claims = list[tuple[Hashable, int]]
 
 
 class Shares:
-    """The admission of one member's writes while it leads."""
+    """On the leader, checks writes against the quotas of roles and each user's part of the cluster-wide limits."""
 
     def __init__(self) -> None:
-        # The amounts claimed by unanswered writes. The keys are (kind,) for the cluster, (kind, holder) and (kind,
-        # "role", role).
+        # How much of each limit the admitted but unanswered writes may use. A key is (kind,) for the whole cluster,
+        # (kind, "role", role) for a role, or (kind, holder) for a user, tenant or pool. `kind` names the limit.
         self._claimed = Tally()
 
     def admit(self, store: Store, group: Group) -> Group | None:
@@ -89,7 +95,8 @@ class Shares:
                 if any(command[1] for command in group.commands):
                     group.refuse(error)
                     return None
-                # Writes without a sequence number carry their connection's session but do not need it.
+                # A session only serves to detect retries by their sequence number. These writes have no such number, so
+                # they go on without a session.
                 group.session, group.register = None, False
         session = store.sessions.get(group.session or b"")
         refusals: dict[int, Answer] = {}
@@ -175,8 +182,9 @@ class Shares:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
-        # The first pool request of a user (without a user: of a tenant) is admitted whatever its pool or tenant holds.
-        # Clients can invent names, so this exemption ends shortly before pool_requests_max is reached.
+        # A user's first pool request is admitted even if its pool or tenant is at its limit. For a client without a
+        # login, the tenant's first request is. Clients can invent tenant names to use this exemption repeatedly, so it
+        # ends shortly before pool_requests_max is reached.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
         # The error names the user, tenant or pool with the most requests, because that one has to release some.
         for holder, own in () if is_first else sorted(zip(holders, owns, strict=True), key=lambda pair: -pair[1]):
@@ -207,7 +215,10 @@ def _describe(holder: str | Holder) -> str:
 
 
 class _Admitted:
-    """Receives the answers to the admitted writes of a batch, frees their claimed quota, and adds the refusals."""
+    """Receives the answers to the admitted writes of a batch, and stops counting these writes against the limits.
+
+    It passes the answers on, together with the errors for the refused writes of the batch.
+    """
 
     takes_answers = True
 

@@ -1,9 +1,9 @@
-"""Frees history before a store reaches its quota: the leader compacts by size and slows writes meanwhile.
+"""Frees history before a store reaches its quota: the leader compacts it and throttles writes meanwhile.
 
-The members' stores differ in size, so the leader asks the others for theirs. The history is the same on all members, so
-the leader takes its size from its own store. A compaction is an ordinary COMPACT, which every version applies. The
-majority decides: a minority that is fuller, or has a lower quota, causes no compaction, delay or alarm. Slowed writes
-wait in the leader's queue. Small writes and those that need no space overtake them.
+The members' stores differ in size, so the leader asks each member for its size. All members have the same history, so
+the leader measures that in its own store. Such a "compaction by size" is an ordinary COMPACT command, which every
+version applies. A minority of members that is fuller, or has a lower quota, causes no compaction, throttling or alarm.
+Throttled writes wait in the leader's queue. Small writes and those that need no space overtake them.
 """
 
 from dataclasses import dataclass
@@ -20,16 +20,17 @@ from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.identity import MEMBER
 
-SPACE: Final = "space"  # the REPORT that is answered with a StoreSize
+SPACE: Final = "space"  # The name of the REPORT query that asks a member for its StoreSize.
 
-# These are percentages of the quota. History alone keeps a store below the 80 % at which `raftkv doctor` and the alerts
-# warn.
+# These are percentages of the quota. COMPACT_PERCENT is below the 80 % at which `raftkv doctor` and the alerts warn, so
+# history alone causes no warning.
 MEASURE_PERCENT: Final = 50
 KEEP_PERCENT: Final = 65
 COMPACT_PERCENT: Final = 75
 SLOW_PERCENT: Final = 90
 FULL_PERCENT: Final = 98
-WORTHWHILE_DIVISOR: Final = 200  # History smaller than the quota divided by this is never compacted by size.
+# History is not compacted to free space if it is smaller than the quota divided by this.
+WORTHWHILE_DIVISOR: Final = 200
 
 # In one tick, writes may take the free space divided by FAST_DIVISOR, or by SLOW_DIVISOR while they are throttled. They
 # cannot take all of it, because a store holds each value twice, in pages that are only partly filled.
@@ -44,12 +45,13 @@ QUIET_INTERVAL_MS: Final = 1_000  # The time between two size queries while litt
 ASK_AFTER_BYTES: Final = 64 * KIB
 REPORT_AGE_MS_MAX: Final = 2_000
 STALL_MS_MAX: Final = 5_000  # A member whose compaction is stalled for longer does not slow the cluster.
-OLDER_FREEING_MS: Final = 3_000  # A member of an older version is assumed to have freed its history after this time.
+# Older versions do not report the progress of a compaction. The leader assumes that it takes them this long.
+OLDER_FREEING_MS: Final = 3_000
 NEWEST_REVISION_MS: Final = 3_000
 RECENT_MS: Final = 600_000
 ALARM_DELAY_MS_MAX: Final = 10_000
 # The no-space alarm may be delayed while a store exceeds its quota by at most this much, or by a tenth of the quota if
-# that is more. The entries in flight alone may exceed a small quota by this much.
+# that is more. A tenth of a small quota is not enough, because the entries in flight alone can be larger.
 ALARM_EXCESS_BYTES: Final = 4 * MIB
 
 
@@ -68,7 +70,7 @@ class _Member:
 
     size: StoreSize | None = None
     asked_ms: Milliseconds = -REPORT_AGE_MS_MAX
-    reported_ms: Milliseconds = 0  # The time at which the query that `size` answers was sent.
+    reported_ms: Milliseconds = 0  # When the leader sent the query that returned `size`.
     progress_ms: Milliseconds = 0  # The time at which the member's compaction last advanced or had nothing to do.
     written_at_question: int = 0
     written_at_report: int = 0
@@ -96,7 +98,7 @@ class _Member:
 
 
 class SpaceControl:
-    """Decides on compactions by size, on alarms, and on how many bytes the leader may propose until the next tick."""
+    """Decides when to compact history to free space, when to delay the no-space alarm, and how to throttle writes."""
 
     def __init__(
         self,
@@ -115,7 +117,7 @@ class SpaceControl:
         self._own = _Member()
         self._others: dict[NodeId, _Member] = {}
         self._sizes: dict[NodeId, StoreSize] = {}  # The sizes known at the last tick. A follower knows only its own.
-        # The leader adds the size of each proposed entry here and subtracts it from `credit_bytes`.
+        # The total size of the entries that this member has proposed as the leader. `Service` updates it.
         self.written_bytes = 0
         self._is_compacting = False  # True while a proposed COMPACT is unanswered.
         self._next_compaction_ms: Milliseconds = 0
@@ -135,7 +137,7 @@ class SpaceControl:
 
     @property
     def has_compacted_recently(self) -> bool:
-        """Whether this member, as the leader, has compacted by size in the last ten minutes."""
+        """Whether this member, as the leader, has compacted history to free space in the last ten minutes."""
         return self.compactions > 0 and self._last_tick_ms - self._next_compaction_ms < RECENT_MS
 
     def own_size(self) -> StoreSize:
@@ -164,7 +166,8 @@ class SpaceControl:
                 member.progress_ms = now_ms
         sizes = [(self._others.get(node_id, self._own), self._sizes[node_id]) for node_id in self._emptiest_majority()]
 
-        freed_revisions: list[Revision] = []  # One revision for each member for which writes are slowed.
+        # This list gets the `freed_revision` of each member whose store is so full that writes must be throttled.
+        freed_revisions: list[Revision] = []
         free_bytes = UNLIMITED_BYTES
         any_gives_way = False
         for member, size in sizes:
@@ -188,7 +191,10 @@ class SpaceControl:
             store.history.measure()
 
     def accepts_alarm(self, node_id: NodeId) -> bool:
-        """On the leader: whether that member may raise its alarm, because no majority is left within its quota."""
+        """On the leader: whether member `node_id` may raise its no-space alarm.
+
+        It may only if the other members that are within their quota do not form a majority.
+        """
         full = {node_id, *(other for other, size in self._sizes.items() if _is_above(size, 100))}
         return not self._has_quorum_without(full)
 
@@ -199,7 +205,10 @@ class SpaceControl:
         return has_quorum(self._raft.configuration, with_room - self._state_machine.store.full_members)
 
     def _emptiest_majority(self) -> list[NodeId]:
-        """The members of known size, minus the fullest ones that are not needed for a majority. Never empty."""
+        """The ids of the members whose size is known, without the fullest ones that a majority can do without.
+
+        The list is never empty.
+        """
         sizes = self._sizes
         node_ids = sorted(sizes, key=lambda node_id: sizes[node_id].used_bytes / sizes[node_id].quota_bytes)
         while len(node_ids) > 1 and self._has_quorum_without(sizes.keys() - node_ids[:-1]):
@@ -211,7 +220,10 @@ class SpaceControl:
         return has_quorum(configuration, configuration.members() - node_ids)
 
     def _lets_oldest_pass(self, freed_revision: Revision, free_bytes: int, now_ms: Milliseconds) -> bool:
-        """Whether to stop throttling writes for one tick. Otherwise small writes would starve a large one."""
+        """Whether to stop throttling writes for one tick, so that the oldest write is proposed even if it is large.
+
+        While writes are throttled, small ones go first, and they could starve a large one.
+        """
         has_freed = freed_revision > self._passed_revision and free_bytes > 0
         has_room = free_bytes >= FAST_DIVISOR * self._limits.entry_bytes_max
         if not (has_freed or (has_room and now_ms >= self._passed_ms + QUIET_INTERVAL_MS)):
@@ -247,9 +259,9 @@ class SpaceControl:
         return self._state_machine.store.compact_revision > max(size.freed_revision, 1)
 
     def _make_room(self, member: _Member, size: StoreSize, now_ms: Milliseconds) -> bool:
-        """Compact, on the leader, if this member needs it. Returns whether its store is going to shrink."""
+        """Return whether the store of `member` is going to shrink. The leader proposes a compaction if needed."""
         store = self._state_machine.store
-        if self._is_freeing(size):  # The size is about to shrink, so it is no reason to compact more.
+        if self._is_freeing(size):  # The last compaction is still freeing space, so no new one is needed yet.
             return now_ms - member.progress_ms <= STALL_MS_MAX
         if not _is_above(size, COMPACT_PERCENT):
             return False
@@ -263,7 +275,9 @@ class SpaceControl:
             # would fail if it were already compacted.
             revision -= 1
             if revision <= max(store.compact_revision, 1):
-                # Below the quota, the next write creates a newer revision, and this one can then be compacted.
+                # Only the spared revision is left to compact. A store below its quota can wait for the next write,
+                # which creates a newer revision. A store above its quota has to wait until the revision is no longer
+                # spared.
                 return _is_above(size, 100)
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:
@@ -277,7 +291,7 @@ class SpaceControl:
         store = self._state_machine.store
         history, worthwhile_bytes = store.history, size.quota_bytes // WORTHWHILE_DIVISOR
         if store.full_members and _is_above(size, QUOTA_CLEARED_PERCENT):
-            # Writes are refused until the store is below this threshold, so all history is compacted.
+            # The no-space alarm blocks writes until the store is below this threshold, so compact all history.
             return store.revision if history.total_bytes > worthwhile_bytes else history.uncertain_revision
         live_bytes = size.used_bytes - history.total_bytes
         room_bytes = size.quota_bytes - live_bytes
@@ -289,9 +303,10 @@ class SpaceControl:
         return history.uncertain_revision if _is_above(size, FULL_PERCENT) else 0
 
     def _decide_on_alarm(self, size: StoreSize, now_ms: Milliseconds, *, gives_way: bool) -> None:
-        """Decide whether to delay this member's alarm.
+        """Decide whether to delay this member's no-space alarm. `gives_way` means that a compaction is expected.
 
-        The delay is limited in time and size, because a leader of an older version does not compact by size.
+        That compaction may never come, because a leader of an older version does not compact to free space. So the
+        delay ends after some time, or when the store is too far above its quota.
         """
         excess_bytes = size.used_bytes - size.quota_bytes
         if excess_bytes <= 0:
@@ -306,7 +321,7 @@ class SpaceControl:
         )
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """The COMPACT has ended. If it failed, a later tick finds the same need again."""
+        """Receive the answer to the proposed COMPACT. If it failed, a later tick proposes another one if needed."""
         self._is_compacting = False
         if answers[0][0] == OK:
             self.compactions += 1

@@ -1,7 +1,7 @@
 """Writes that members propose themselves.
 
-They create the cluster, publish the member's address, end sessions, advance pools, compact history, and raise or clear
-the alarm of a store over its quota. Compaction by size is in space.py.
+They create the cluster, publish the member's address, expire sessions, handle the deadlines of pools, compact history,
+and raise or clear the alarm of a store over its quota. Compaction that frees space near the quota is in space.py.
 """
 
 from collections import deque
@@ -27,9 +27,9 @@ SLACK: Final = 10  # History may exceed the revision limit by a tenth, so that n
 class AutoCompaction:
     """Decides when history is compacted: by age and by number of revisions.
 
-    Age is measured in replicated time, which stands still without a leader, so an outage does not shorten history.
-    Every member records which revision was reached when, so that a new leader can go on. After a restart, ages are
-    counted from the start.
+    Age is measured in replicated time, a cluster-wide clock that stands still without a leader. So an outage does not
+    shorten history. Every member records when each sampled revision was reached, because it may become the leader. A
+    restart loses these samples, so ages are then counted from the restart.
     """
 
     def __init__(self, *, age_ms_max: Milliseconds, revisions_max: int) -> None:
@@ -126,7 +126,8 @@ class SystemProposals:
             return
         record = self._own_record()
         has_alarm = record[0] in store.full_members
-        # The alarm is cleared only a little below the quota, so that it does not flap with every page.
+        # To clear the alarm, the store must shrink to a little below the quota. Otherwise the alarm would flap whenever
+        # a page is allocated or freed.
         bytes_max = self._quota_bytes * QUOTA_CLEARED_PERCENT // 100 if has_alarm else self._quota_bytes
         if not store.cluster_id:
             if leading:
@@ -137,7 +138,8 @@ class SystemProposals:
             self._propose_unless_repeated(builders.set_alarm(record[0], is_on=not has_alarm), now_ms)
         elif not leading:
             return
-        # The leader clears the alarm, because a member that is down or has a lower quota would keep it forever.
+        # The leader clears the alarms of other members. A member that is down or has a lower quota would never clear
+        # its own.
         elif ends_alarms and store.full_members:
             self._propose(builders.set_alarm(min(store.full_members), is_on=False), now_ms)
         elif (deadline_ms := store.pool_deadline_ms) is not None and deadline_ms <= clock_ms:
@@ -149,7 +151,7 @@ class SystemProposals:
 
     @property
     def is_published(self) -> bool:
-        """Whether the store has this member's current record."""
+        """Whether the store has this member's current name, incarnation, addresses, version and priority."""
         node_id, *own = self._own_record()
         for member in self._state_machine.store.members():
             if member["id"] == node_id:
@@ -163,7 +165,10 @@ class SystemProposals:
         self.is_due = True
 
     def _propose_unless_repeated(self, command: Command, now_ms: Milliseconds) -> None:
-        """Propose a command unless it just succeeded. A member that applies slowly would fill the log with repeats."""
+        """Propose a command, unless the same command has just succeeded.
+
+        A member that is slow to apply it still sees the old state, and would otherwise fill the log with repeats.
+        """
         if not (self._last_succeeded and command == self._last_command and now_ms < self._last_proposed_ms + REPEAT_MS):
             self._propose(command, now_ms)
 
@@ -174,7 +179,7 @@ class SystemProposals:
         self._submit(group)
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """If the command was refused, the next check comes after the usual interval."""
+        """Receive the answer to the proposal. The next check comes at once after a success, else at the usual time."""
         self._is_pending = False
         self._last_succeeded = answers[0][0] == OK
         self.is_due = self.is_due or self._last_succeeded  # Another system command may be needed, too.

@@ -1,4 +1,4 @@
-"""Watches and waits of a member's clients.
+"""Watches and waits of a member's clients. A wait is a request that is answered once a condition holds.
 
 A watch or a wait starts after a read barrier: a linearizable read that shows that this member has applied everything
 that was acknowledged before. The store delivers the events (store/watch/delivery.py).
@@ -34,7 +34,7 @@ class Batch(Protocol):
     """
 
     more: bool
-    """Further events of the last revision follow."""
+    """True if the next batch has more events of this batch's last revision."""
     live: bool
     """True for new events, False for events that were read from history."""
     revision: Revision
@@ -63,7 +63,7 @@ class WatchSink(Protocol):
 
 
 class WatchService:
-    """Watches and waits of one member."""
+    """Starts and ends the watches and the waits (requests that wait for a condition) of one member's clients."""
 
     def __init__(
         self,
@@ -79,7 +79,9 @@ class WatchService:
         self._schedule = schedule
         self._next_openings: list[_Opening] = []  # Watches and waits that start after the next barrier read.
         self._is_barrier_pending = False
-        self._has_full_timeout = False  # True if the pending barrier was given the full BARRIER_TIMEOUT_MS.
+        # True if the pending barrier read has all of BARRIER_TIMEOUT_MS. Only then does its timeout show that this
+        # member is behind the others.
+        self._has_full_timeout = False
         self._next_barrier_ms: Milliseconds = 0
         # Watches and waits whose barrier read has succeeded. Each call of `step` starts a limited number of them.
         self.openings: deque[_Opening] = deque()
@@ -94,7 +96,10 @@ class WatchService:
         deadline_ms: Milliseconds,
         caller: Caller = ANONYMOUS,
     ) -> None:
-        """Start a watch. The sink gets `on_created` and, if the watch ends, `on_canceled`; or only `on_canceled`."""
+        """Start a watch.
+
+        The sink gets `on_created`, and later `on_canceled` if the watch ends. A refused watch gets only `on_canceled`.
+        """
 
         def begin() -> None:
             try:
@@ -114,7 +119,7 @@ class WatchService:
     def wait(
         self, command: Sequence[Any], done: "Waiter", deadline_ms: Milliseconds, caller: Caller = ANONYMOUS
     ) -> None:
-        """Answer `done` once the condition holds at a linearizable point, or when the deadline passes."""
+        """Answer `done` once the condition in `command` holds, or at the deadline. The check is linearizable."""
 
         def begin() -> None:
             if done.is_cancelled:
@@ -183,7 +188,7 @@ class WatchService:
         self._hub.cancel_all(error)
         self._hub.waits.fail_all(error)
 
-    # Watches and waits that arrive during a barrier share the next one.
+    # Only one barrier (a linearizable read) runs at a time. Watches and waits that arrive meanwhile share the next one.
 
     def _after_barrier(
         self, begin: Callable[[], None], refuse: Callable[[RaftKVError], None], deadline_ms: Milliseconds
@@ -201,7 +206,7 @@ class WatchService:
         self._submit_reads(Group(_Barrier(self, openings), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER))
 
     def on_barrier_ended(self, openings: "list[_Opening]", error: RaftKVError | None) -> None:
-        """The barrier was confirmed, or failed with `error`: start its watches and waits, or refuse them."""
+        """Start the watches and waits in `openings` if their barrier read succeeded, or refuse them with `error`."""
         self._is_barrier_pending = False
         self._next_barrier_ms = self._deadline(BARRIER_INTERVAL_MS)
         if error is None:

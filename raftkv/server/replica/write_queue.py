@@ -14,11 +14,11 @@ from raftkv.wire.commands import Answer
 OnDropped = Callable[[Group, RaftKVError], None]
 """Called for each group of writes that is refused or given up, with the error that its client gets."""
 
-# A write should have this many commit latencies left before its deadline, because the next entry may be slower than the
-# fastest recent one.
+# A queued write may be refused if fewer than this many commit latencies are left before its deadline. The margin is
+# needed because the latency is the fastest of the recent entries, and the next entry may be slower.
 COMMIT_LATENCIES_LEFT_MIN: Final = 4
 SMALLEST_SHARE_DIVISOR: Final = 16
-"""When an entry is full, the smallest queued writes may still be added, up to `entry_bytes_max` divided by this."""
+"""Small writes may be added to a full entry. Together they may take `entry_bytes_max` divided by this."""
 SMALLEST_GROUPS_AMONG: Final = 2_048
 """The search for the smallest writes covers only this many queued groups, so that it does not block the loop."""
 _size_of: Final = attrgetter("size_bytes")
@@ -112,7 +112,7 @@ class WriteQueue:
         return groups
 
     def _take_smallest_groups(self) -> list[Group]:
-        """Take the smallest groups of writes, so that one write does not wait behind others' thousand transactions.
+        """Take the smallest groups of writes, so that a single write does not wait behind other clients' large batches.
 
         The writes of one session, and of one connection, stay in order.
         """
@@ -127,9 +127,9 @@ class WriteQueue:
         return taken
 
     def pop_within(self, credit_bytes: int) -> list[Group]:
-        """Remove and return the groups of writes for one entry while the store is near its quota, if any.
+        """Like `pop_entry`, but for a store near its quota. The result may be empty.
 
-        These are the smallest ones that fit into `credit_bytes`, and those that need no space.
+        It takes the smallest groups of writes that fit into `credit_bytes`, and those that need no space in the store.
         """
         taken: list[Group] = []
         size_bytes = 0
@@ -190,17 +190,17 @@ def _ignore(group: Group, error: RaftKVError) -> None:
     pass
 
 
-# The commit latency is the minimum of this many samples. One disk stall delays all entries in flight, so there must be
-# more samples than such entries.
+# The commit latency is the minimum of this many recent samples. One disk stall delays all entries in flight. With more
+# samples than such entries, a single stall does not raise the minimum.
 LATENCIES_KEPT: Final = 8
 
 
 class ProposedWrites:
-    """Writes in the leader's log that are not applied yet, by index. Each group ends exactly once.
+    """The proposed writes that are not applied yet, by log index. Each batch (`Group`) is answered exactly once.
 
-    An entry is identified by index and term: if an entry of another term is applied at the index, the proposed one was
-    lost with the leadership. A group that ends early after it was proposed may still be committed, so its error says
-    `may_have_happened`.
+    An entry is identified by index and term. If an entry of another term is applied at the index, a new leader has
+    overwritten the proposed one. A batch that fails before its entry is applied may still be committed, so its error
+    has `may_have_happened` set.
     """
 
     __slots__ = (
@@ -279,7 +279,7 @@ class ProposedWrites:
     def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:
         for group in groups:
             if group.sink is NOBODY:
-                continue  # it was refused at its deadline
+                continue  # These writes already got an error when their deadline passed.
             self.failed_commands += len(group.commands)
             self.on_dropped(group, error)
             group.refuse(error)

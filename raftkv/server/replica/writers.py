@@ -18,7 +18,10 @@ class WriteRate(NamedTuple):
 
 
 class Writers:
-    """Counts in two windows, so the rates are those of the last five to ten minutes."""
+    """Counts the writes of each user or host.
+
+    It keeps the current and the previous five-minute window, so the rates cover the last five to ten minutes.
+    """
 
     def __init__(self) -> None:
         self._current: dict[tuple[str | None, str], list[int]] = {}  # bytes and writes, by user and host
@@ -26,7 +29,7 @@ class Writers:
         self._current_s = self._previous_s = 0.0
         self._ticked_at: float | None = None
         self.uncounted: deque[tuple[str | None, str, int, int]] = deque(maxlen=UNCOUNTED_MAX)
-        """Arguments for `count`. A put only appends here, and the next tick counts them all."""
+        """Writes that are not counted yet, as arguments for `count`. Appending here is cheaper; `tick` counts them."""
 
     def count(self, user: str | None, host: str, size_bytes: int, writes: int) -> None:
         """Count a group of writes, whether it will be accepted or not."""
@@ -67,7 +70,10 @@ class Writers:
 
 
 def add_rates(rates: list[WriteRate]) -> list[WriteRate]:
-    """One rate for each writer, the largest first. A user on several hosts gets the address of its largest rate."""
+    """Add up the rates of each writer, and return the sums, largest first.
+
+    A user who writes from several hosts is listed with the address that sends the most bytes.
+    """
     sums: dict[tuple[str | None, str], WriteRate] = {}
     for rate in sorted(rates, key=lambda rate: -rate.bytes_per_s):
         writer = rate.user, rate.address if rate.user is None else ""

@@ -12,11 +12,15 @@ from raftkv.server.storage import json_files
 from raftkv.server.support import audit_log
 from raftkv.server.support.repairs import user_name
 
-FILE: Final = Path("store", "audit.json")  # The file is in `store/`, so it is swapped in with the new data.
+# The file is in `store/`, so that a restore or recovery moves it into place together with the new store.
+FILE: Final = Path("store", "audit.json")
 
 
 def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> None:
-    """Record in the new data directory `new` who created it from `source`. Unreported notes of `old` are kept."""
+    """Record in the new data directory `new` who created it from `source`.
+
+    Records in the directory `old` that are not in the audit log yet are carried over.
+    """
     details["at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     if sudo_user := os.environ.get("SUDO_USER"):
         details["sudo_user"] = sudo_user

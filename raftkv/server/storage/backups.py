@@ -4,8 +4,8 @@ All applied entries are committed first, so a backup has everything that this me
 Service.confirm_backup decides beforehand whether that is recent enough. The file is unlinked before the download, so it
 disappears when it is closed or the process crashes. An idle backup is closed, and its copy is stopped.
 
-The alert on the age of the last backup counts a backup when its client confirms that it has saved it. Clients of etcd,
-and those up to version 0.4.0, cannot confirm; their backups count when the last chunk is sent.
+An alert watches the age of the last backup. A backup counts for it once the client confirms that it has saved the file.
+etcd clients and raftkv clients up to 0.4.0 cannot confirm, so their backups count when the last chunk is sent.
 """
 
 import asyncio
@@ -33,7 +33,8 @@ log = logging.getLogger("raftkv.backups")
 
 OPEN_MAX: Final = 2
 IDLE_SECONDS_MAX: Final = 60.0
-CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # A connected client may pause while it cannot write the data.
+# The idle timeout while the client is connected. It is long because the client's own output may be blocked.
+CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0
 COPYING_IDLE_SECONDS_MAX: Final = 15.0  # The idle timeout is shorter during the copy, which loads the disk.
 PROGRESS_SECONDS: Final = 0.5
 LAST_NAME: Final = "last-backup"
@@ -52,7 +53,8 @@ class _Copy:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = Lock()
-        self._source: Keyspace | None = None  # It is set only while the thread runs this copy.
+        # The keyspace that is being copied. It is None unless the thread is running this copy.
+        self._source: Keyspace | None = None
         self._is_stopped = False
 
     def run(self, keyspace: Keyspace) -> SnapshotFile:
@@ -72,7 +74,7 @@ class _Copy:
             self._is_stopped = True
             if isinstance(self._source, LmdbKeyspace):
                 self._source.stop_copying()
-                # Repeat the stop: it has no effect until the thread has opened the file.
+                # `stop_copying` has no effect until the thread has opened the file, so call it again shortly.
                 loop.call_later(POLL_SECONDS, self.stop, loop)
 
     def size_bytes(self) -> int:
@@ -190,7 +192,10 @@ class Backups:
         reader.fetch(offset, min(size, PIECE_BYTES_MAX), deliver)
 
     def note_saved(self, backup_id: int) -> None:
-        """Set `last_at`, the time of the last saved backup, to now. A stale backup does not count."""
+        """Set `last_at`, the time of the last saved backup, to now.
+
+        A stale backup (one taken without confirming that this member is up to date) does not count.
+        """
         backup = self._open.get(backup_id)
         if backup is not None and backup.reader is not None and not backup.is_stale:
             with suppress(OSError):  # A full disk here must not fail the client's download.

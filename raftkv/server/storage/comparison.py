@@ -1,8 +1,8 @@
 """Compares the content of the store with that of the other members, by hashing one small range at a time.
 
-A page's checksum is computed on write, so it misses earlier corruption by bad memory or a bug. The running digests
-(replica/digests.py) show such corruption only when a write depends on it. Each member asks the others, and stops if a
-quorum agrees on content that differs from its own. A small store takes minutes, a gigabyte takes hours.
+A page's checksum is computed on write, so it misses earlier corruption by bad memory or a bug. The hashes of applied
+changes (replica/digests.py) show it only when a write depends on it. So each member asks the others for hashes of their
+content, and stops if a quorum agrees on a different one. A small store takes minutes, a gigabyte takes hours.
 
 Clients can write faster than members compare. So keys and history are scanned separately, and each pass over the keys
 skips the keys created during that pass. History that is compacted before the scan reaches it is only sampled.
@@ -28,11 +28,12 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 
 log = logging.getLogger("raftkv.agreement")
 
-# The pause between steps. A step hashes one range of keys and one of history. Each takes every member 0.5 ms.
+# The pause between steps. A step hashes one range of keys and one range of history, in about 0.5 ms each on every
+# member.
 PAUSE_SECONDS: Final = 1.0
 LAG_SECONDS: Final = 0.1  # This delay lets the other members apply the revision that is compared.
 LOG_SECONDS: Final = 600.0  # The minimum time between log messages about members that differ.
-TIMES: Final = 2  # The member stops when a range differs from a quorum's this many times in a row.
+TIMES: Final = 2  # The member stops when a quorum agrees on a different hash for a range this many times in a row.
 # After these errors, the next step retries at a newer revision.
 _NOT_NOW: Final = (Compacted, FutureRevision, Overloaded)
 
@@ -129,7 +130,10 @@ class Comparison:
             await asyncio.sleep(0)
 
     async def _compare(self, walk: _Walk, revision: Revision) -> None:
-        """Compare the next range. The scan advances if a quorum has answered and no quorum outvotes this member."""
+        """Compare the hash of the next range with the other members' hashes.
+
+        The scan stays at this range if no quorum has answered, or if a quorum agrees on a different hash.
+        """
         configuration = self._configuration()
         others = sorted(configuration.members() - {self._node_id})
         own = self.answer(revision, walk.place)

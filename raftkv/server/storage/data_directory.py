@@ -72,7 +72,10 @@ class DataDirectory:
             raise ConfigError(f"the data directory {self.path} cannot be used: {with_repair(error)}") from error
 
     def close(self) -> None:
-        """Release the lock. The file stays: if it were deleted, two processes could each lock their own."""
+        """Release the lock, but keep the lock file.
+
+        If the file were deleted, one process could lock the old file and another process a new one.
+        """
         if self._lock_descriptor is not None:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
@@ -193,8 +196,8 @@ class DataDirectory:
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                # Keep the marker file of wal/vote.py. Older releases delete it, so its absence shows that an older
-                # release has run here.
+                # Keep the marker file of wal/vote.py, although its name ends in `.tmp`. Older releases delete it here,
+                # so a missing marker shows that an older release has run and the vote file may be outdated.
                 elif leftover.name != vote.PROOF_NAME:
                     leftover.unlink()
 

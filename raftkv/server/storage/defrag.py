@@ -45,7 +45,7 @@ Done = Callable[[Answer], None]
 
 
 class Defragmentation:
-    """At most one attempt at a time; requests during an attempt get its result. Used by the event loop only."""
+    """Runs one defragmentation at a time. Requests during a run get its result. Used by the event loop only."""
 
     def __init__(
         self,
@@ -241,7 +241,8 @@ class Defragmentation:
     async def _commit(self, copy: Store, finishing: bool) -> None:
         """Commit the copy once the log is durable up to the copy's applied index.
 
-        Raises NoSpace; with `finishing`, it retries instead.
+        Raises NoSpace on a full disk. With `finishing` (the copy already has the store's file name), it pauses and
+        returns instead, so that the caller retries.
         """
         while self._journal_durable_index() < copy.applied_index:
             await asyncio.sleep(JOURNAL_POLL_SECONDS)

@@ -100,7 +100,8 @@ class DirectoryWatch:
             return
         found = _identify(path)
         if found is None and self._store_id is not None:
-            raise self._lose(str(path))  # The member's own replacement is an atomic rename, so it cannot cause this.
+            # The member replaces its store only by an atomic rename, so someone else has removed the file.
+            raise self._lose(str(path))
         if version is None or version is not self._store_seen:
             self._store_seen, self._store_id = version, found
         elif found != self._store_id:

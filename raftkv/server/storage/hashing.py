@@ -17,7 +17,8 @@ class Hashing:
 
     def __init__(self, storage: StoreDriver) -> None:
         self._storage = storage
-        self._lock = asyncio.Lock()  # Two hashes at a time would block the loop twice as long.
+        # Only one hash is computed at a time, because two would block the loop twice as long.
+        self._lock = asyncio.Lock()
         self._requests = 0
 
     async def hash_content(self, revision: Revision) -> ContentHash:

@@ -1,9 +1,8 @@
 """The replica's journal on the write-ahead log. It syncs in the event loop while the disk is fast, else in a thread.
 
-A thread costs two wake-ups per save, which is a sixth of the work that a cluster does for a write. But a slow sync in
-the loop delays
-heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as slow ones are
-frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
+Syncing in a thread costs two wake-ups per save, which is a sixth of the cluster's work for a write. But a slow sync in
+the loop delays heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as
+slow ones are frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
 
 Saves that arrive during a sync are synced together (group commit). A failed fsync stops the process, because the page
 cache can no longer be trusted. If the disk is full, the saves are kept, and the thread retries.
@@ -32,18 +31,18 @@ RETRY_FULL_DISK_SECONDS = 0.5
 STOP_POLL_SECONDS = 0.005
 WATCH_SECONDS = 0.5  # how often the idle thread checks whether a sync blocks the loop
 QUICK_SYNC_SECONDS = 0.002  # A sync up to this duration counts as fast.
-# A sync of this duration or longer counts as slow, and moves syncing from the loop towards the thread (`_sync`).
+# A sync of this duration or longer counts as slow. Frequent slow syncs move syncing from the loop to the thread.
 SLOW_SYNC_SECONDS = 0.010
-# A sync of this duration delays a heartbeat. If it ran in the event loop, twice as many fast syncs are needed before
-# the loop syncs again.
+# A sync of this duration counts as a stall, because it delays a heartbeat. After a stall in the event loop, the thread
+# takes over, and the number of fast syncs needed to return to the loop is doubled.
 STALLED_SYNC_SECONDS = 0.100
 QUICK_SYNCS_MIN = 128  # After a series of this many fast syncs, the event loop syncs instead of the thread.
-QUICK_SYNCS_MAX = 16_384  # Repeated stalls lengthen the required series up to this limit.
+QUICK_SYNCS_MAX = 16_384  # Each stall of the loop doubles the required number of fast syncs, up to this limit.
 # Reading the thread's CPU wait time (ProcessorWait) before each sync would add 4 % to a single put. So a reading is
 # reused for this long, and the duration of a slow sync can be underestimated by up to this much.
 WAIT_READING_SECONDS = 0.005
-# The count of fast syncs is capped at this multiple of the required series. Each slow sync subtracts one series, so at
-# most this many slow syncs in a row can block the loop.
+# The loop syncs while the count of fast syncs is at least a required number. Each slow sync subtracts that number. The
+# count is capped at this multiple of it, so at most this many slow syncs in a row can block the loop.
 SERIES_MAX = 4
 
 
@@ -65,7 +64,7 @@ class Save:
 
 
 class Compaction:
-    """Deletes entries up to `index`. Queued like a save to keep the order."""
+    """A request to delete the log entries up to `index`. It is queued with the saves, so that they stay in order."""
 
     __slots__ = ("index", "term")
 
@@ -166,7 +165,7 @@ class WalJournal:
         self._in_thread = 0
         self._in_loop: list[Save] = []  # The next `sync` writes these saves in the loop.
         self._next_ticket = 1
-        self.written_bytes = 0  # The total since the process started.
+        self.written_bytes = 0  # The bytes written to the WAL since the process started.
         # The next four fields belong to whichever thread currently uses the WAL.
         self._written_ticket = 0
         self._synced_ticket = 0
@@ -202,7 +201,10 @@ class WalJournal:
         return ticket
 
     def sync(self) -> None:
-        """Write the saves since the last call and wait for the disk, unless the thread does it. May call `on_saved`."""
+        """Write and sync the saves that were queued for the event loop since the last call. May call `on_saved`.
+
+        Saves that were handed to the thread are not waited for.
+        """
         saves, self._in_loop = self._in_loop, []
         if not saves:
             return
@@ -284,8 +286,8 @@ class WalJournal:
             self._work()
         except BaseException as error:
             with contextlib.suppress(DiskFailure):
-                # Missing files may be the cause. Check here, because the owner cannot check the log after this thread
-                # has failed.
+                # Deleted log files may have caused the error. Check for them here, because the event loop cannot check
+                # the log after this thread has failed.
                 self.check_files()
             self._report(self.on_failed, error)
 
@@ -328,7 +330,7 @@ class WalJournal:
         return items
 
     def _watch_loop(self) -> None:
-        """Log if a sync blocks the event loop. The loop itself cannot do it."""
+        """Log if a sync blocks the event loop. This runs in the thread, because the blocked loop cannot log."""
         since = self._loop_held_since
         seconds = self._thread_stall.measure(since, time.monotonic())
         if since and since != self._reported_held_since and seconds > self._stall_seconds_max:
@@ -350,8 +352,8 @@ class WalJournal:
     def _sync(self, *waits: ProcessorWait) -> bool:
         """Sync the WAL, and update the count that decides whether the loop or the thread syncs next.
 
-        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure the
-        CPU wait of the calling thread, and of the loop if the loop may hold the GIL meanwhile.
+        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure how
+        long threads wait for a CPU: the calling thread, and also the loop's thread if it may hold the GIL meanwhile.
         """
         started, waited = time.perf_counter(), 0.0
         for wait in waits:

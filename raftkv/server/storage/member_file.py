@@ -18,7 +18,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
 _POSITIVE_63_BITS = (1 << 63) - 1
-# The file is in `store/`, so it is swapped in with the new data.
+# The file is in `store/`, so that a restore or recovery moves it into place together with the new store.
 _FORMER_MEMBERS = Path("store", "former_members.json")
 
 

@@ -46,14 +46,14 @@ from raftkv.server.wal.recovery import Recovered, contents
 from raftkv.server.wal.wal import Wal
 from raftkv.wire.settings import Settings, settings_of
 
-TERMS_SKIPPED: Final = 1  # the new log begins in a new term
+TERMS_SKIPPED: Final = 1  # The new cluster's log begins this many terms after the old one.
 FIRST_SEGMENT_BYTES: Final = MIB  # The first log segment is small, because the disk may be almost full.
 OTHER_SOURCES: Final = "use another member, or restore a backup"
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """Summary of a data directory for the operator. `members`: names and client addresses of the others.
+    """A summary of a surviving member's data directory. `members` has the other members' names and client addresses.
 
     `has_data` is False if the member has never received the data of a cluster. It is also False if the data is only in
     the log and the log is ignored (`keep_log=False`).
@@ -139,7 +139,8 @@ def _open_usable_store(
     """
     empty = Store.open(MemoryKeyspace(), limits)
     if not _has_store_file(directory):
-        return empty, f"{directory.store_file} is missing or empty"  # opening it would create one
+        # Do not open the store, because that would create the file.
+        return empty, f"{directory.store_file} is missing or empty"
     try:
         store = _open_store(directory, limits)
     except Corruption as error:
@@ -183,7 +184,7 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
 def recover(
     path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True, keep_store: bool = True
 ) -> Recovery:
-    """Turn a data directory into that of the only member of a new cluster. The old data is kept.
+    """Convert a member's data directory, so that it starts a new cluster of one member. The old data is kept.
 
     Without `keep_users`, the new cluster has no users and roles, and authentication is off. Without `keep_log`, only
     the store is used and the log is not read. Without `keep_store`, only the log is used.
@@ -363,8 +364,8 @@ def restore(
     If `cluster_name` is None, the name in the backup is used. With `replaces`, the directory may already have data,
     which is moved aside. The cluster gets the limits of the backup, raised to the values in `at_least`.
 
-    An etcd file keeps its revision and history, unless `raises_revision` is set or the replaced data has a higher
-    revision. The limits are raised so that its data fits.
+    A cluster restored from an etcd file keeps etcd's revision and history, unless `raises_revision` is set or the
+    replaced data has a higher revision. The limits are raised so that etcd's data fits.
 
     Raises Corruption for a damaged backup, ConfigError for a directory that is not empty, InvalidRequest if a limit
     cannot be raised, and NoSpace.

@@ -50,7 +50,7 @@ def begin_replacement(path: Path) -> Path | None:
     try:
         os.rename(old, _outside(path, number))
     except OSError:
-        return old  # the directory is a mount point, or its parent is read-only
+        return old  # The old data stays inside the data directory, which is a mount point or has a read-only parent.
     return _outside(path, number)
 
 

@@ -34,7 +34,8 @@ from raftkv.server.wal.segment import DAMAGED_SUFFIX
 
 log = logging.getLogger("raftkv.repair")
 
-# The limit on repairs in a row without the member becoming ready. A disk that damages each new store is failing.
+# The member gives up after this many repairs in a row without becoming ready. If each new store is damaged again, the
+# disk is failing.
 ATTEMPTS_MAX: Final = 3
 
 # Repairs after a divergence are limited: a bug could cause one repeatedly, and each repair transfers the whole store.
@@ -86,7 +87,10 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
 
 
 def take_store_damage() -> str:
-    """The damage that `repair` found before this restart, if the member must start without its store; else empty."""
+    """Return the description of the damage that `repair` found before it restarted this process.
+
+    If it is not empty, the member must start without its store.
+    """
     return os.environ.pop(_STORE_DAMAGE_VARIABLE, "")
 
 
@@ -115,8 +119,8 @@ def _has_all_entries(directory: DataDirectory) -> bool:
 def can_redo(files: LogFiles, before: FindValue, after: FindValue) -> bool:
     """Whether replaying the log can redo a store commit. The log must have all entries that the commit applied.
 
-    `before` and `after` read the store before and after the commit. A commit that applied no entries may come from a
-    restore, so it cannot be redone. Raises Unsupported.
+    `before` and `after` read the store before and after the commit. A commit that applied no entries counts as not
+    redoable, because it may come from a restore, whose changes are not in the log. Raises Unsupported.
     """
     if files.damage:
         return False

@@ -1,8 +1,8 @@
 """The replica's state machine on the LMDB store: schedules commits, and makes and installs snapshots.
 
-Entries are applied and reads served in the event loop. Slow disk work runs in threads: commits in one thread, because
-LMDB binds write transactions to it, copies and installations of snapshots in another. The store never commits an index
-before the log is durable up to it.
+Entries are applied and reads are served in the event loop. Slow disk work runs in threads. All commits run in one
+thread, because LMDB binds a write transaction to its thread. Another thread copies and installs snapshots. The store
+never commits an index before the log is durable up to it.
 """
 
 import asyncio
@@ -123,7 +123,7 @@ class StoreDriver:
         """Open an LMDB file. This is slow for a newly installed snapshot, because all its pages get checksums."""
         return LmdbKeyspace(str(file), self._limits.map_bytes, can_redo=can_redo)
 
-    # replica.ports.StateMachine.
+    # The methods of the interface replica.ports.StateMachine.
 
     @property
     def durable_applied_index(self) -> Index:
@@ -313,7 +313,7 @@ class StoreDriver:
                 self.on_snapshot_installed(meta, False)
                 return
             except NoSpace as error:
-                # After a failed sync the file may have lost data that was received.
+                # A failed sync may have lost some of the received data, so the file is discarded.
                 log.error("the received snapshot could not be saved, requesting it again: %s", error.message)
                 receiver.discard()
             if received is None:
@@ -347,7 +347,10 @@ class StoreDriver:
             self._put_aside = None
 
     async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
-        """Retry a step while it lacks disk space or file descriptors. Without a store, this member can only wait."""
+        """Retry a step of a snapshot installation until there is enough disk space and a free file descriptor.
+
+        Giving up is no option, because this member has no usable store meanwhile.
+        """
         while True:
             try:
                 return await step()
@@ -360,7 +363,8 @@ class StoreDriver:
     def cause_of(self, error: BaseException) -> BaseException:
         """Return the root cause of the error that stopped this member, and prevent further commits.
 
-        A damaged page can break any invariant, so all pages are checked first. That takes seconds per GiB.
+        The error may be only a symptom of a damaged page in the store, so all pages are checked first. That takes
+        seconds per GiB.
         """
         keyspace, page = self.store.keyspace, 0
         assert isinstance(keyspace, LmdbKeyspace), "the daemon's store is a file"

@@ -153,7 +153,7 @@ class EtcdContents:
         return lease_of_key
 
     def _need(self, limit: str, used: int, headroom: int = 2) -> None:
-        """Raise a limit that the data exceeds, with room for growth."""
+        """If `used` exceeds the default of `limit`, record that the limit must be raised to `headroom` times `used`."""
         if used > getattr(DEFAULT_LIMITS, limit):
             wanted = headroom * used
             if "bytes" in limit:
@@ -161,7 +161,7 @@ class EtcdContents:
             self.limits_needed[limit] = max(self.limits_needed.get(limit, 0), min(wanted, RULES[limit].highest))
 
     def _need_count(self, limit: str, count: int) -> None:
-        """Raise a limit on a count when more than half of it is used, so that the count can still grow."""
+        """Record that `limit` must be raised if `count` exceeds half of its default, so that the count can grow."""
         self._need(limit, 2 * count, headroom=1)
 
     def _need_size(self, limit: str, what: str, size_bytes: int, key: bytes) -> None:
@@ -179,7 +179,7 @@ class EtcdContents:
         leases = Leases()
         for key, value in self.file.items(b"lease"):
             (lease_id,) = struct.unpack(">q", key)
-            # The API has no message for this record, so its fields are read by their numbers.
+            # etcd's public API has no protobuf message for a stored lease, so the fields are read by their numbers.
             fields: Any = UnknownFieldSet(Empty.FromString(value))
             seconds = {field.field_number: field.data for field in fields}
             ttl_ms, remaining_ms = (1000 * seconds.get(number, 0) for number in (_LEASE_TTL, _LEASE_REMAINING))
@@ -226,12 +226,16 @@ class EtcdContents:
         return auth
 
     def _permissions_of(self, role: str, record: auth_pb2.Role) -> list[Permission]:
-        """The role's permissions, one per range. Duplicates are merged, because a later grant replaces only one."""
+        """The role's permissions, one per key range.
+
+        etcd may list a range twice. Such entries are merged, because a later grant would replace only one of them.
+        """
         kinds: dict[tuple[bytes, bytes], Any] = {}
         for one in record.keyPermission:
             if not READ <= one.permType <= READWRITE:
                 raise Unsupported(f"the role {role!r} has a permission of an unknown kind: {_WITHOUT_USERS}")
-            # Older versions of etcd stored invalid ranges. An empty key sorts last in etcd, but would sort first here.
+            # Older versions of etcd stored invalid ranges, which cover no key there. They are left out, because they
+            # could cover keys here: an empty key sorts last in etcd, but first in raftkv.
             if not is_valid_range(one.key, one.range_end):
                 self.notes.append(
                     f"the permission of the role {role!r} from {one.key[:_KEY_BYTES_SHOWN]!r} to "
