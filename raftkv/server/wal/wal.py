@@ -203,9 +203,9 @@ class Wal:
     def replace_damaged(cls, files: LogFiles, remains: Recovered, configuration: bytes, limits: Limits) -> "Wal":
         """A new log with the remains of a damaged one (damage.py). Raises NoSpace, DiskFailure.
 
-        Only the no-vote mark (mark.py) is written now. After a crash, the next start recovers the same entries again.
-        The first sync writes the new log as the next segment and then renames the old segments. `configuration` is the
-        one in effect before the first entry, or empty if it is unknown.
+        Only the file `vote` and the no-vote mark (mark.py) are written now. After a crash, the next start recovers the
+        same entries again. The first sync writes the new log as the next segment and then renames the old segments.
+        `configuration` is the one in effect before the first entry, or empty if it is unknown.
         """
         disk, directory, index = files.disk, files.directory, remains.log_start_index
         *closed, last = [Segment(old.name, files.newest, 0, 0, is_of_damaged_log=True) for old in files.replay.segments]

@@ -364,7 +364,11 @@ class LmdbKeyspace:
         self._idle = None
 
     def stop_commits(self) -> None:
-        """Wait for a running commit and block all later ones. Call it before a repair after which the process exits."""
+        """Wait for a running commit and block all later ones. Call it before a repair after which the process exits.
+
+        If the commit has not ended after _STOP_SECONDS, this returns and blocks nothing, so that a stalled disk cannot
+        keep the process alive.
+        """
         self._committing.acquire(timeout=_STOP_SECONDS)
 
     @_reading
