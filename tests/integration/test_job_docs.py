@@ -1,4 +1,4 @@
-"""The first commands of the pages on workers, sweeps, usage and teams work as they stand there."""
+"""The first commands of the pages on workers, sweeps, usage, users and teams work as they stand there."""
 
 import re
 import shlex
@@ -10,7 +10,7 @@ import raftkv
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from tests.snippets import PROJECT, run, snippets
 
-from .test_auth import ANN, ENVIRONMENT, ROOT, found
+from .test_auth import ANN, ENVIRONMENT, ROOT
 from .test_job_work import Site
 
 pytestmark = pytest.mark.integration
@@ -72,10 +72,15 @@ async def test_usage(healthy, kv, shell):
     assert kv.jobs("train").usage() == []
 
 
+def test_auth(make_cluster, shell):
+    cluster = make_cluster(size=1, environment=ENVIRONMENT).start()
+    said = shell(cluster, commands("auth")[0], ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
+    assert said.endswith("ann holds the lock\n")
+
+
 def test_teams(make_cluster, shell):
     cluster = make_cluster(environment=ENVIRONMENT).start()
-    found(cluster)
-    shell(cluster, "".join(commands("teams")), RAFTKV_PASSWORD=ROOT[1])
+    shell(cluster, "".join(commands("teams")), ROOT_PASSWORD=ROOT[1], ANN_PASSWORD=ANN[1])
     with raftkv.Client(cluster.endpoints, user=ANN[0], password=ANN[1]) as kv:
         kv.jobs("speech").submit("train")
         with kv.pool("gpus").acquire({"gpu": 8}, timeout=10):

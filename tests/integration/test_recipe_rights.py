@@ -143,14 +143,14 @@ def pool_settings(kv: Client, name: str) -> None:
 
 
 def pool(kv: Client, name: str) -> None:
-    """`shared` has one GPU."""
+    """The pool exists, and has one GPU."""
 
     def wait() -> None:
-        with kv.pool("shared").acquire({"gpu": 1}, ttl=TTL_S, timeout=10) as grant:
-            assert kv.pool("shared").explain(grant.id).state == "granted"
-            assert kv.pool("shared").info().used == {"gpu": 1}
+        with kv.pool(name).acquire({"gpu": 1}, ttl=TTL_S, timeout=10) as grant:
+            assert kv.pool(name).explain(grant.id).state == "granted"
+            assert kv.pool(name).info().used == {"gpu": 1}
 
-    while_held(lambda: kv.pool("shared").acquire({"gpu": 1}, ttl=TTL_S, timeout=10), wait)
+    while_held(lambda: kv.pool(name).acquire({"gpu": 1}, ttl=TTL_S, timeout=10), wait)
 
 
 def rendezvous(kv: Client, name: str) -> None:
@@ -191,8 +191,6 @@ def test_every_recipe_has_a_row():
 def guarded():
     with Cluster(ClusterOptions(environment=ENVIRONMENT, size=1)) as cluster:
         found(cluster.start())
-        with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1]) as root:
-            root.pool("shared").create({"gpu": 1})
         yield cluster
 
 
@@ -214,6 +212,8 @@ def test_the_listed_rights_are_enough_and_needed(guarded, row):
             root.user_add(user, "x")
             root.role_add(user)
             root.user_grant_role(user, user)
+            if story is pool:
+                root.pool(user).create({"gpu": 1})
             for kind in {"read", "write"} - {left_out}:
                 allow(
                     root,
@@ -248,6 +248,7 @@ def test_the_tenant_of_a_job_is_the_user_or_one_of_its_roles(guarded):
 
 def test_the_right_to_use_one_pool_is_enough_for_it_and_shows_no_other(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
+        root.pool("shared").create({"gpu": 1})
         root.pool("hidden").create({"gpu": 1})
         root.user_add("team", "x")
         root.role_add("team")

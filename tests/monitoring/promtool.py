@@ -43,7 +43,12 @@ def run_rules_on(project, directory, values_by_series, expectations):
     }
     file = directory / "test.yaml"
     file.write_text(json.dumps(tests))
-    ran = subprocess.run([_promtool(), "test", "rules", str(file)], capture_output=True, text=True)
+    run_promtool("test", "rules", str(file))
+
+
+def run_promtool(*words: str) -> None:
+    """Fails with promtool's output."""
+    ran = subprocess.run([_promtool(), *words], capture_output=True, text=True)
     if ran.returncode:
         pytest.fail(ran.stdout + ran.stderr, pytrace=False)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .promtool import SCRAPE_SECONDS, expect, load, run_rules, run_rules_on
+from .promtool import SCRAPE_SECONDS, expect, load, run_promtool, run_rules, run_rules_on
 
 FIRING = {
     "rolling-restart": set(),
@@ -67,3 +67,13 @@ def test_a_cluster_without_any_backup_is_reported_after_two_hours(project, tmp_p
     firing = {} if last_of_n2 else {'{alertname="RaftkvBackupOld"}': 1.0}
     expectations = [expect(FIRING_NOW, 2 * hour, {}), expect(f"group by (alertname) ({FIRING_NOW})", 3 * hour, firing)]
     run_rules_on(project, tmp_path, series, expectations)
+
+
+def test_the_examples_of_the_manual(project, tmp_path):
+    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", (project / "docs/monitoring.md").read_text(), re.DOTALL))
+    (tmp_path / "alerts.yaml").write_text((project / "deploy/prometheus/alerts.yaml").read_text())
+    (tmp_path / "prometheus.yaml").write_text(blocks["yaml"])
+    run_promtool("check", "config", str(tmp_path / "prometheus.yaml"))
+    messages = 'raftkv_celery_messages{prefix="celery",queue="emails",state="%s"}'
+    series = {messages % "waiting": "35+0x10", messages % "held": "6+0x10"}
+    run_rules_on(project, tmp_path, series, [expect(blocks["promql"], 10, {"{}": 3})])
