@@ -1,6 +1,9 @@
 """`raftkv snapshot restore` of files that a real etcd wrote: both then give the same answers. Damage is refused."""
 
 import json
+import os
+import re
+import shutil
 import signal
 import struct
 from contextlib import ExitStack, closing
@@ -11,6 +14,7 @@ from unittest import mock
 import grpc
 import pytest
 
+import raftkv
 from raftkv.common.limits import DEFAULT_LIMITS, MIB
 from raftkv.errors import Corruption, RaftKVError
 from raftkv.server.storage.etcd_file.bbolt import BboltFile
@@ -20,6 +24,7 @@ from raftkv.server.store.new_cluster import REVISION_STEP
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.process import run_raftkv
 from tests.differential.compare import comparable
 from tests.differential.real import Etcd, EtcdWatch, binary, rpc_range
@@ -293,6 +298,84 @@ def test_a_restore_that_was_killed_can_run_again(snapshot, tmp_path):
     (tmp_path / "building.tmp" / "store").mkdir(parents=True)
     (tmp_path / "building.tmp" / "store" / "store.lmdb").write_bytes(b"half")
     assert restore(snapshot, tmp_path, name="n1", cluster_name=None, limits=DEFAULT_LIMITS).revision == 402
+
+
+def with_records(monkeypatch, name, change):
+    """Makes each file of etcd seem to have `change(records)` in one bucket. No etcd 3.5.1 writes such files."""
+    items = BboltFile.items
+
+    def changed_items(file, bucket):
+        return change(list(items(file, bucket))) if bucket == name else items(file, bucket)
+
+    monkeypatch.setattr(BboltFile, "items", changed_items)
+
+
+def test_keys_whose_lease_etcd_has_lost_stay(snapshot, target, monkeypatch):
+    with_records(monkeypatch, b"lease", lambda _: [])
+    done = restore(snapshot, target["n1"].data_directory, name="n1", cluster_name="test", limits=DEFAULT_LIMITS)
+    assert ["1 leases that etcd had lost, the first of them 7" in note for note in done.notes] == [True]
+    with raftkv.Client(target.start().endpoints) as kv:
+        lease = kv.lease_ttl(7, keys=True)
+        assert len(lease.keys) == 100 and lease.remaining > 100 * 365 * 86_400
+        kv.lease_revoke(7)
+        assert kv.count("key/") == 99
+
+
+def test_a_file_with_a_bumped_revision_goes_on_at_that_revision(snapshot, target, api, monkeypatch):
+    """`etcdutl snapshot restore --bump-revision 1000 --mark-compacted` adds an empty record, and compacts there."""
+    bumped = struct.pack(">QcQ", 1402, b"_", 0)
+    with_records(monkeypatch, b"key", lambda records: [*records, (bumped, b"")])
+    with_records(monkeypatch, b"meta", lambda records: [*records, (b"scheduledCompactRev", bumped)])
+    restore(snapshot, target["n1"].data_directory, name="n1", cluster_name="test", limits=DEFAULT_LIMITS)
+    ours = api(target.start()["n1"])
+    assert ours(RANGE, rpc_range(count_only=True)).count == 199
+    assert "compacted" in ours(RANGE, rpc_range(revision=402))[1]
+    assert ours(PUT, rpc.PutRequest(key=b"a")).header.revision == 1403
+
+
+def test_a_disk_that_fills_at_any_step_of_the_restore_keeps_the_old_data(snapshot, target, api, stack, tmp_path):
+    try:
+        disk = SmallDisk(tmp_path / "disk", 16 * MIB)
+    except DiskFaultUnavailable as error:
+        pytest.skip(f"no small disk: {error}")
+    stack.callback(disk.unmount)
+    directory = disk.path / "data"
+    assert run_restore(snapshot, directory).returncode == 0
+
+    def files():
+        """Without lock files and the empty file that is reserved for the log."""
+        found = (file for file in directory.rglob("*") if file.is_file() and not re.search("(?i)lock|tmp", file.name))
+        return {file: file.read_bytes() for file in found}
+
+    before, filler = files(), disk.path / "filler"
+    disk.fill()
+    size_bytes = filler.stat().st_size
+    for free_kib in range(0, 4096, 128):
+        os.truncate(filler, size_bytes - free_kib * 1024)
+        if (done := run_restore(snapshot, directory, "--replace")).returncode == 0:
+            break
+        assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+        assert re.search(rb"disk is full|[Nn]o space", done.stderr), done.stderr
+        assert files() == before
+    assert free_kib and done.returncode == 0, "it fails at first, and succeeds with enough room"
+    target["n1"].data_directory = shutil.copytree(directory, tmp_path / "larger disk")
+    assert api(target.start()["n1"])(RANGE, rpc_range(count_only=True)).count == 199
+
+
+@pytest.mark.long
+def test_a_million_keys(start_etcd, target, api, tmp_path):
+    etcd = start_etcd(**{"max-request-bytes": str(8 * MIB), "max-txn-ops": "5000"})
+    real = api(etcd)
+    for first in range(0, 1_000_000, 5000):
+        pairs = (rpc.PutRequest(key=b"key/%07d" % n, value=b"%100d" % n) for n in range(first, first + 5000))
+        assert real(TXN, rpc.TxnRequest(success=[rpc.RequestOp(request_put=pair) for pair in pairs])).succeeded
+    file = save(etcd.client_endpoint, tmp_path / "etcd.db")
+    restore(file, target["n1"].data_directory, name="n1", cluster_name="test", limits=DEFAULT_LIMITS)
+    ours = api(target.start()["n1"])
+    assert ours(RANGE, rpc_range(count_only=True)).count == 1_000_000
+    for first in range(0, 1_000_000, 99_900):
+        page = rpc.RangeRequest(key=b"key/%07d" % first, range_end=b"key/%07d" % (first + 1000))
+        assert ours(RANGE, page) == real(RANGE, page)
 
 
 @pytest.mark.parametrize("damage", ["bit", "checksum", "last byte", "half", "pages", "first page", "no meta"])
