@@ -24,8 +24,12 @@ def new():
 @pytest.fixture(scope="session")
 def old():
     """The version that the variable OLD names, installed."""
+    return installed(old_version.wanted_commit())
+
+
+def installed(commit):
     try:
-        folder = old_version.install(old_version.wanted_commit())
+        folder = old_version.install(commit)
     except old_version.NotInHistory as error:
         pytest.fail(str(error), pytrace=False)
     python, raftkv = str(folder / "bin" / "python"), str(folder / "bin" / "raftkv")

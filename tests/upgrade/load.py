@@ -34,6 +34,7 @@ class Load:
         self.longest_increment_s = 0.0
         """Without the time in `stalled_s`."""
         self.turns = {}
+        self.jobs_submitted = 0
         self.watched = dict.fromkeys(names, 0)
 
     async def run(self, endpoints, user, password):
@@ -44,6 +45,7 @@ class Load:
                 tasks.create_task(self.watch(kv))
                 tasks.create_task(self.keep_lease(kv))
                 tasks.create_task(self.take_turns(kv, "lock", lambda: kv.lock("shared", ttl=LEASE_TTL_S)))
+                tasks.create_task(self.run_jobs(kv))
                 if not endpoints.startswith("etcd://"):  # etcd has no pools
                     tasks.create_task(self.take_turns(kv, "pool", lambda: WholePool(kv)))
             clock.cancel()
@@ -85,11 +87,29 @@ class Load:
         raise AssertionError("the watch ended")
 
     async def keep_lease(self, kv):
-        async with kv.lease(LEASE_TTL_S) as lease:
+        """Holds a lease, a lock and a job for the whole time."""
+        jobs = kv.jobs(f"long-{self.name}", ttl=LEASE_TTL_S)
+        job = await jobs.submit("runs through the upgrade")
+        claim = await jobs.claim()
+        async with kv.lease(LEASE_TTL_S) as lease, kv.lock(f"held-{self.name}", ttl=LEASE_TTL_S) as lock:
             await kv.put(f"lease/{self.name}", "kept", lease=lease.id)
             await self.ending.wait()
             assert not lease.lost.is_set(), "the client lost its lease"
             assert await kv.get(f"lease/{self.name}") == b"kept", "the lease ended although the client renewed it"
+            await lock.guard().put(f"still-held/{self.name}", "")
+        await claim.complete()
+        assert (await jobs.show(job.id)).state == "succeeded"
+
+    async def run_jobs(self, kv):
+        """Submits a job to the queue of all processes, and runs one, which may be that of another process."""
+        jobs = kv.jobs("shared-jobs", ttl=LEASE_TTL_S)
+        while not self.ending.is_set():
+            await jobs.submit(self.name)
+            self.jobs_submitted += 1
+            claim = await jobs.claim()
+            await claim.guard().increment("job-runs")
+            await claim.complete()
+            await asyncio.sleep(PAUSE_S)
 
     async def take_turns(self, kv, name, make):
         """Appends the fencing token to a key by a read and a write. Two holders at once would lose a token."""
@@ -125,6 +145,7 @@ async def main(endpoints, name, names, user, password):
         "counted": load.counted,
         "longest_increment_s": round(load.longest_increment_s, 3),
         "turns": load.turns,
+        "jobs_submitted": load.jobs_submitted,
         "watched": load.watched,
     }
     print(json.dumps(summary), flush=True)

@@ -8,11 +8,21 @@ import raftkv
 from raftkv.errors import Unsupported
 from raftkv.wire.versions import read_version
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.differential.real import Etcd
+from tests.etcd_clients.etcdctl import Etcdctl
 
+from .conftest import installed
+from .old_version import RELEASE_0_3_0
 from .test_upgrade import move_leader
 from .version import DEADLINE_S
 
 pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def old(old):
+    """The version under test if it knows only format 1, and otherwise the last release that does."""
+    return old if read_version(old.release) < (0, 3, 2) else installed(RELEASE_0_3_0)
 
 
 def refusal_of(old):
@@ -23,8 +33,6 @@ def refusal_of(old):
 
 
 def test_an_old_member_delays_format_2_and_refuses_it_afterwards(make_cluster, old, new, tmp_path):
-    if read_version(old.release) >= (0, 3, 2):
-        pytest.skip("the old version knows format 2")
     cluster = make_cluster()
     *others, last = cluster.nodes
     new.start(*others)
@@ -63,8 +71,6 @@ def test_an_old_member_delays_format_2_and_refuses_it_afterwards(make_cluster, o
 
 
 def test_an_old_member_that_gets_a_snapshot_of_format_2_stops(make_cluster, old, new):
-    if read_version(old.release) >= (0, 3, 2):
-        pytest.skip("the old version knows format 2")
     cluster = make_cluster(environment={"RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX": "1"})
     new.start(*cluster.nodes)
     leader, away = cluster.leader(), cluster.followers()[0]
@@ -80,3 +86,32 @@ def test_an_old_member_that_gets_a_snapshot_of_format_2_stops(make_cluster, old,
     assert refusal_of(old).rpartition(": ")[2] in process.log_text()
     new.start(away)
     cluster.wait_applied_equal()
+
+
+def test_an_old_member_refuses_the_format_3_of_a_restored_etcd(make_cluster, old, new, tmp_path):
+    cluster = make_cluster(size=1, environment={"RAFTKV_ALLOW_INSECURE_PEERS": "true"})
+    (first,), file = cluster.nodes, tmp_path / "etcd.db"
+    with Etcd() as etcd:
+        Etcdctl(etcd.endpoint)("user", "add", "ann:secret")
+        Etcdctl(etcd.endpoint)("put", "key", "value")
+        Etcdctl(etcd.endpoint)("snapshot", "save", str(file))
+    place = ("--data-dir", str(first.data_directory), "--name", "n1", "--cluster-name", "test")
+    new.run(*new.raftkv, "snapshot", "restore", str(file), *place)
+
+    def assert_refused_by(node):
+        node.program = old.raftkv
+        process = node.start(environment=old.variables)
+        assert process.wait_exit(DEADLINE_S) != 0
+        assert "format 3" in process.log_text()
+        assert refusal_of(old).rpartition(": ")[2] in process.log_text()
+
+    assert_refused_by(first)
+    new.start(first)
+    joiner = cluster.add_node("n2", join=cluster.endpoints)
+    assert_refused_by(joiner)
+    with raftkv.Client(first.client_endpoint) as kv:
+        kv.put("later", "a learner that stops costs no quorum")
+    new.start(joiner)
+    cluster.wait_applied_equal()
+    with raftkv.Client(joiner.client_endpoint) as kv:
+        assert (kv.get("key"), kv.user_list()) == (b"value", ["ann"])

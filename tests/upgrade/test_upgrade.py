@@ -179,6 +179,10 @@ def test_members_are_upgraded_one_by_one_under_load(cluster, loads, old, new):
             tokens = [int(token) for token in kv.get(f"tokens/{name}", b"").split()]
             assert tokens == sorted(tokens), f"{name}: a later holder has a smaller token"
             assert len(tokens) == sum(summary["turns"].get(name, 0) for summary in seen.values()), name
+        submitted = [summary["jobs_submitted"] for summary in seen.values()]
+        assert all(submitted) and kv.get("job-runs") == b"%d" % sum(submitted)
+        ends = [(job.state, job.attempt) for job in kv.jobs("shared-jobs").list()]
+        assert ends == [("succeeded", 1)] * sum(submitted)
         remaining = kv.lease_ttl(unattended.id).remaining
         assert UNATTENDED_TTL_S - (time.monotonic() - granted_s) <= remaining <= UNATTENDED_TTL_S
         assert kv.get("unattended") == b"here"
