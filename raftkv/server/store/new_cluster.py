@@ -86,8 +86,9 @@ def reset_to_new_cluster(
 def _beyond(known: int, now_us: int) -> int:
     """A revision or index that no earlier cluster has reached, given the highest one that is known.
 
-    Other clusters may have been created from the same data without leaving a trace in it. Each of them started counting
-    at its creation time in microseconds, and counts more slowly than the clock. So the current time is above all their
-    numbers. A clock that is behind `known` is wrong, and a fixed step is added instead.
+    Other clusters may have been restored from the same data, and their revisions and indexes are unknown here. Each of
+    them started counting at its creation time in microseconds, and adds less than one per microsecond. So the current
+    time is above all their numbers. If the clock is not above both `known` and REVISION_STEP, it is wrong, and the
+    result is `known` plus REVISION_STEP instead.
     """
     return now_us if now_us > max(known, REVISION_STEP) else known + REVISION_STEP

@@ -26,7 +26,7 @@ class QuotaUse:
         self._roles_of: dict[Hashable, Sequence[str]] = {}
         self._sizes: dict[str, RangeSize] = {}
         self.uncounted: list[RangeSize] = []
-        """The sizes that `step` has not completed yet."""
+        """The roles' byte counters for which `step` has not yet scanned all existing keys."""
         self.update()
 
     def update(self) -> None:
@@ -53,7 +53,10 @@ class QuotaUse:
             self.uncounted = [size for size in sizes.values() if size.resume is not None]
 
     def step(self) -> None:
-        """Count some of the keys that existed before their quota, or before this store was opened."""
+        """Scan the next few existing keys of one role, and add their sizes to its usage.
+
+        Such a scan is needed when a quota of bytes is new, and after the store was opened.
+        """
         mvcc = self._mvcc
         if self.uncounted and not mvcc.is_applying:
             size = self.uncounted.pop(0)  # The roles take turns, so that a small role does not wait for a large one.

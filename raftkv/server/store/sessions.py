@@ -35,7 +35,7 @@ SessionState = tuple[int, int, str | None, list[tuple[int, Answer | None]]]
 
 
 class StoredSession:
-    """One client's window of answers, in the order of the writes. An answer that was too large to keep is None."""
+    """The answers to one client's unacknowledged writes, in order. An answer that was too large to keep is None."""
 
     __slots__ = ("ack_below", "answer_bytes", "answers", "deadline_ms", "large", "user")
 
@@ -74,7 +74,7 @@ class StoredSession:
         """Keep the answer to a write. Above the size limit, the oldest large answers are dropped and marked as None."""
         answers = self.answers
         assert sequence not in answers, "a write is answered once"
-        # Hot path: nearly all answers are three small items.
+        # Hot path: nearly all answers have three items and no nested list. They are small, so they are not measured.
         if len(answer) == 3 and type(answer[2]) is not list:
             answers[sequence] = answer
             return
@@ -187,7 +187,7 @@ class Sessions:
 
 
 def load_sessions(keyspace: Keyspace) -> Sessions:
-    """The sessions as committed."""
+    """Load the sessions from disk."""
     loaded: list[tuple[int, bytes, StoredSession]] = []
     start: bytes | None = b"\0"
     while start is not None:

@@ -23,7 +23,9 @@ from raftkv.server.support.checksums import crc32
 from raftkv.wire.settings import Settings
 
 _PIECE_BYTES: Final = 1024 * 1024
-_COPY_MAP_BYTES: Final = 16 * 1024 * 1024  # LMDB enlarges the map to the size of the file.
+# The initial size of the memory map for opening a store file. It may be small, because LMDB enlarges the map to the
+# size of the file.
+_COPY_MAP_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclass(slots=True)
@@ -237,9 +239,9 @@ def install(received_path: str, store_path: str, disk: InstallDisk | None = None
 def replace(copy: LmdbKeyspace, store_path: str, disk: InstallDisk | None = None) -> None:
     """Rename an open, durable copy of the store to the store's path.
 
-    The old store stays open and usable without a path. As in `install`, a single rename switches the stores.
-    `copy.path` shows whether that rename has happened. The lock file is renamed too, because other processes that open
-    the store must share it. Raises NoSpace or DiskFailure.
+    The old store's file is unlinked by this, but stays open and usable. As in `install`, a single rename switches the
+    stores. `copy.path` shows whether that rename has happened. LMDB's lock file is renamed too, because other processes
+    that open the store must share it. Raises NoSpace or DiskFailure.
     """
     copy_path = copy.path
     try:

@@ -19,14 +19,15 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrac
 def _new_block(keys: list[bytes]) -> list[bytes]:
     """Hide a list from the garbage collector, which is safe because a list of bytes cannot be part of a cycle.
 
-    A collection visits each key of each new list in one step. For a million keys that takes 50 to 200 ms.
+    Otherwise one garbage collection would visit every key of every new list. For a million keys that blocks the event
+    loop for 50 to 200 ms.
     """
     _untrack(keys)
     return keys
 
 
 class SortedKeys(MutableSet[bytes]):
-    """The set. It must not change while one of its iterators is in use."""
+    """A sorted set of byte strings. It must not change while one of its iterators is in use."""
 
     __slots__ = ("_blocks", "_count")
 
@@ -93,6 +94,6 @@ class SortedKeys(MutableSet[bytes]):
         return blocks[number - 1][-1] if number else None
 
     def take_blocks(self) -> list[list[bytes]]:
-        """Empty the set. The caller can free the keys in steps."""
+        """Empty the set and return its blocks of keys, so that the caller can free them a few at a time."""
         blocks, self._blocks, self._count = self._blocks, [], 0
         return blocks

@@ -17,10 +17,12 @@ from raftkv.wire.validate import plain_value_bytes_max
 
 
 class State:
-    """Everything that is replicated. `effects`: packed changes that the digest covers in addition to `mvcc.events`.
+    """Everything that is replicated.
 
-    `index` and `term` are those of the entry that is being applied. `ids_drawn` counts the lease ids derived from them.
-    While `auth_enabled` is set, `access` checks every command of a client.
+    `effects` collects the packed changes other than key events (`mvcc.events`). The store's checksum covers both.
+
+    `index` and `term` are those of the entry that is being applied. New lease ids are derived from these two, and
+    `ids_drawn` counts the ids derived so far. While `auth_enabled` is set, `access` checks every command of a client.
     """
 
     __slots__ = (
@@ -55,7 +57,7 @@ class State:
         self.access = Access(auth, mvcc.leases, PoolRights(pools, cluster))
         self.quota_use = QuotaUse(auth, mvcc, pools.counts.tally)
         self.auth_enabled = auth.enabled
-        self.user: Any = None  # The user of the write group that is being applied.
+        self.user: Any = None  # The user who sent the writes that are being applied.
         self.auth_revision: Any = 0
         self.clock_ms = clock_ms
         self.index: Index = 0
@@ -67,7 +69,7 @@ class State:
         self._adopt_settings()
 
     def user_and_tenant(self, command: Command) -> tuple[str, str]:
-        """The owner and the tenant of a pool request in the current write group. Raises PermissionDenied."""
+        """The owner and the tenant of the pool request that is being applied. Raises PermissionDenied."""
         return user_and_tenant(self, command)
 
     def change_cluster(self) -> None:

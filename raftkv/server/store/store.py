@@ -54,9 +54,12 @@ Cursor: TypeAlias = RangeCursor | CreationCursor | TxnCursor
 
 _SUMMARY: Final = struct.Struct(">QQQQ")
 _RELEASED_PER_ENTRY: Final = 1024
-_UNSORTED_MAX = 4096  # The overlay's new keys are sorted when there are this many. That takes about a millisecond.
-# After an entry is applied, up to this many times `keys_per_step` events go to the watches without a yield. The factor
-# is safe because reporting an event is faster than applying it. So most entries never yield.
+# New keys in the active overlay (the in-memory layer of uncommitted changes) are sorted once there are this many. That
+# takes about a millisecond.
+_UNSORTED_MAX = 4096
+# An entry's events are passed to the watches without yielding to the event loop if there are at most _STEPS_AT_END *
+# `keys_per_step` of them. That is more than one step of apply handles, but passing an event on is faster than applying
+# it. So most entries never yield.
 _STEPS_AT_END: Final = 4
 _SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
 
@@ -75,7 +78,8 @@ class Store:
         self._mvcc = mvcc
         self.auth: Final = self._state.auth  # users and roles
         self.access: Final = self._state.access  # checks permissions against the applied state
-        self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
+        # The leases. Their deadlines are not stored here: the leader's Lessor tracks them.
+        self.leases: Final = mvcc.leases
         self.history: Final = HistorySizes(mvcc)
         # The leader reads these three to enforce per-user limits and quotas (replica/shares.py). Callers must not
         # change them.
@@ -95,7 +99,8 @@ class Store:
         Two members with the same applied index and different digests have diverged.
         """
         self._job: CommitJob | None = None  # The job that start_commit has returned, until it is finished.
-        self._retired: deque[Overlay] = deque()  # Committed overlays whose memory is being released in steps.
+        # Overlays (in-memory layers of changes) that are now on disk. Their memory is freed in steps.
+        self._retired: deque[Overlay] = deque()
         self._steps: Steps[list[list[Answer]]] | None = None  # The generator that continues a partly applied entry.
         # True while an entry is partly applied. The store must not be read then, because commands are atomic.
         self.is_applying = False
@@ -200,7 +205,7 @@ class Store:
 
     @property
     def overlay_bytes(self) -> int:
-        """The size of the active overlay. A commit is due when it reaches limits.commit_bytes."""
+        """The size of the in-memory changes that no commit has taken yet. A commit is due at limits.commit_bytes."""
         return self._mvcc.active.size_bytes
 
     @property
@@ -237,7 +242,10 @@ class Store:
         return self._state.cluster.configuration
 
     def members(self) -> list[dict[str, Any]]:
-        """The member records in order of id. `incarnation` is None until the member has published itself."""
+        """The member records in order of id.
+
+        `incarnation` identifies a member's data directory. It is None until the member has recorded it in the log.
+        """
         members = self._state.cluster.members
         return [dict(members[node_id]) for node_id in sorted(members)]
 
@@ -274,7 +282,10 @@ class Store:
         return self._state.pools.deadline_ms
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """Whether a pool request belongs to another user. If the request has no owner, its tenant decides."""
+        """Whether a pool request belongs to someone other than `user`.
+
+        A request without an owner does so if it has a tenant that is neither the user's name nor one of its roles.
+        """
         request = self._state.pools.requests.get(request_id) if self.auth.enabled else None
         if request is None:
             return False
@@ -286,7 +297,9 @@ class Store:
     # Writes.
 
     def apply(self, entry: Entry) -> list[list[Answer]]:
-        """Apply one committed entry. Returns one list of answers per write group, and none for other kinds of entries.
+        """Apply one committed entry. Returns one list of answers per write group (the writes of one connection).
+
+        An entry without writes gives an empty list.
 
         Raises Corruption for an entry that cannot be decoded.
         """
@@ -334,7 +347,8 @@ class Store:
             )
         yield from self._finish_entry(entry)
         if len(self._mvcc.active.unsorted) >= _UNSORTED_MAX:
-            self._mvcc.active.sort_keys()  # Sorting now keeps a later range from having to sort many keys at once.
+            # Sort the new keys now, so that a later range read does not have to sort many at once.
+            self._mvcc.active.sort_keys()
         if self._retired:
             self.release_committed(_RELEASED_PER_ENTRY)
         return answers
@@ -370,7 +384,7 @@ class Store:
             self._mvcc.count_events(events)
 
     def release_committed(self, events_max: int) -> bool:
-        """Free some memory of committed overlays. Returns True when none is left."""
+        """Free part of the in-memory changes that are already on disk. Returns True when all of them are freed."""
         if self._retired and self._retired[0].release(events_max):
             self._retired.popleft()
         return not self._retired
@@ -468,7 +482,7 @@ class Store:
         return self._mvcc.keys_scanned
 
     def ordered_ranges(self) -> list[OrderedRange]:
-        """The ranges whose order of creation is kept in memory."""
+        """The key ranges that have an in-memory index by create_revision, for locks and elections."""
         indexes = self._mvcc.indexes
         return [] if indexes is None else indexes.order.ranges()
 
@@ -493,11 +507,17 @@ class Store:
         return ContentHash(self._mvcc, revision)
 
     def hash_piece(self, revision: Revision, place: bytes) -> tuple[int, bytes]:
-        """Hash a small part of the store: see mvcc/hashing.py. Raises FutureRevision, Compacted, Overloaded."""
+        """Hash about 64 KiB of keys or events, starting at the position `place` (see mvcc/hashing.py).
+
+        Raises FutureRevision, Compacted, Overloaded.
+        """
         return hash_piece(self._mvcc, revision, place)
 
     def behind_new_keys(self, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
-        """Skip keys created after `created_after`: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
+        """Advance the hashing position `place` past keys created after `created_after` (see mvcc/hashing.py).
+
+        Returns the new position, and whether more such keys may follow. Raises FutureRevision, Compacted.
+        """
         return behind_new_keys(self._mvcc, revision, place, created_after)
 
     # Commit.
@@ -544,7 +564,7 @@ class Store:
     def finish_commit(self, job: CommitJob) -> None:
         """Finish a job that has run.
 
-        If it found no disk space, its overlay stays and `start_commit` returns the job again.
+        If the job found no disk space, its changes stay in memory and `start_commit` returns the job again.
         """
         assert job is self._job, "the job that start_commit returned"
         self._job = None
@@ -565,7 +585,7 @@ class Store:
 
     @property
     def compaction_wants_commit(self) -> bool:
-        """Whether compaction waits for a commit, either of its own changes or of a new compacted revision."""
+        """Whether compaction needs a commit, to write either its deletions or a new compacted revision to disk."""
         return self._compaction.wants_commit or self._mvcc.compact_revision > self._freezing_compact_revision
 
     def _stored_state(self) -> StoredState:

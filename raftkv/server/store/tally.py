@@ -21,9 +21,9 @@ def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
 
 
 def is_over_last_share(own: int, free: int, limit: int) -> bool:
-    """Whether a holder uses too much to get any of the last LAST_PERCENT of a limit.
+    """Whether at most LAST_PERCENT percent of a limit are free, and this holder uses too much to get more.
 
-    Without this rule, three holders could exhaust the limit.
+    Without this rule, three holders could exhaust the limit, by each taking SHARE_PERCENT of what is left.
     """
     return 100 * free <= LAST_PERCENT * limit and is_over_share(own, free, LAST_SHARE_PERCENT)
 
@@ -34,7 +34,10 @@ def share_text(holder: str, own: int, what: str, limit_name: str, limit: int) ->
 
 
 class Tally:
-    """Amounts by holder. `by_role` has the sum over the users of each role that was passed to `group_by`."""
+    """How much of a limited resource each holder (such as a user) has.
+
+    `by_role` has the total of each role's users, for the roles that were passed to `group_by`.
+    """
 
     __slots__ = ("_amounts", "_roles_of", "by_role", "total")
 
@@ -64,7 +67,7 @@ class Tally:
             self.by_role[role] = self.by_role.get(role, 0) + amount
 
     def group_by(self, roles_of: Mapping[Hashable, Sequence[str]]) -> None:
-        """Sum the amounts by these roles of the users from now on."""
+        """From now on, also keep a total per role in `by_role`. `roles_of` gives the roles of each user."""
         self._roles_of, self.by_role = roles_of, {}
         for user, roles in roles_of.items():
             for role in roles:

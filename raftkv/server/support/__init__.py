@@ -1,1 +1,1 @@
-"""What all parts of the server use: logs, histograms, checksums, private files and the texts of repairs."""
+"""What all parts of the server use: logs, histograms, checksums, private files and repair advice for operators."""

@@ -33,7 +33,10 @@ log.setLevel(logging.INFO)  # Audit lines are written regardless of the level of
 def record(
     user: str | None, address: str, action: str, subject: str, outcome: str, *, reason: str = "", detail: Detail = ""
 ) -> None:
-    """Write one line. `subject` is what the action is done to. A refusal needs a running event loop."""
+    """Write one line of the audit log. `subject` is what the action is done to.
+
+    For a refused request, an event loop must be running, because the rate limit of such lines uses a timer.
+    """
     if outcome != REFUSED or (_logins if action == LOGIN else _others).admits(address.rpartition(":")[0]):
         _write(user, address, action, subject, outcome, reason, detail)
 
@@ -58,7 +61,8 @@ def _write(
         "detail": _cut(detail_text, DETAIL_LETTERS_MAX),
     }
     shown = fields | {"detail": detail} if len(detail_text) <= DETAIL_LETTERS_MAX else fields
-    # Each value is JSON with `=` escaped. So a client cannot forge a `name=value` field, even for a plain grep.
+    # Each value is JSON with `=` escaped. So a client cannot put text into a value that looks like another `name=value`
+    # field, even to a plain grep.
     values = {name: json_line(value).replace("=", "\\u003d") for name, value in shown.items() if value != ""}
     text = " ".join(f"{name}={value}" for name, value in values.items())
     log.log(logging.INFO if outcome == DONE else logging.WARNING, "%s", text, extra={"audit": fields})
@@ -69,7 +73,7 @@ def _cut(text: str, letters_max: int) -> str:
 
 
 class _Refusals:
-    """The refusals of one kind in the current period, by host. The first refusal begins a period."""
+    """Counts refused logins, or other refused requests, by host. The first refusal starts a period of PERIOD_S."""
 
     def __init__(self, action: str) -> None:
         self._action = action
@@ -78,7 +82,7 @@ class _Refusals:
         self._timer: asyncio.TimerHandle | None = None
 
     def admits(self, host: str) -> bool:
-        """Count a refusal. True if it gets a line of its own."""
+        """Count a refused request. Returns True if it should be logged individually, not only in the period's total."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(PERIOD_S, self.end_period)
         if self._listed[host] < REFUSALS_PER_SOURCE_MAX and self._listed.total() < REFUSALS_MAX:

@@ -4,5 +4,6 @@ __all__ = ["adler32", "crc32"]
 
 try:
     from zlib_ng.zlib_ng import adler32, crc32
-except ImportError:  # raftkv was upgraded without the extra `server`. zlib gives the same results.
+except ImportError:
+    # zlib-ng is missing if raftkv was upgraded without its `server` extra. zlib gives the same results.
     from zlib import adler32, crc32

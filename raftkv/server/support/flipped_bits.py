@@ -12,7 +12,7 @@ _POLYNOMIAL: Final = 0xEDB88320
 
 
 def _table() -> list[int]:
-    """What a byte adds to the checksum, by its value."""
+    """The standard CRC-32 look-up table, with one entry for each byte value."""
     values = []
     for value in range(256):
         for _ in range(8):
@@ -32,7 +32,7 @@ def find(difference: int, size_bytes: int) -> int | None:
         bit = _BIT_OF.get(difference)
         if bit is not None:
             return 8 * position + bit
-        # One byte back: undo what a byte of zeros did to the checksum.
+        # Move one byte towards the start of the data, by reversing one CRC step whose input byte is zero.
         index = _BY_HIGHEST_BYTE[difference >> 24]
         difference = (difference ^ _TABLE[index]) << 8 & 0xFFFFFFFF | index
     return None

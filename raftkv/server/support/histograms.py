@@ -53,7 +53,7 @@ class Histogram:
 class RecentMaximum:
     """The largest value of this minute and the last one.
 
-    A scrape changes nothing, so any number of programs can scrape.
+    Reading the value does not reset it, so any number of programs can scrape the metrics.
     """
 
     __slots__ = ("_clock", "_last", "_minute", "_this")

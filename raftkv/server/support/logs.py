@@ -16,7 +16,8 @@ from raftkv.common.queued_output import QueuedOutput
 from raftkv.server.support.audit_log import REFUSED
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-CYCLE: Final = ("info", "debug", "error", "warning")  # The first signal switches from the default level to debug.
+# Each SIGUSR2 switches to the next log level here. The first one goes from the default, info, to debug.
+CYCLE: Final = ("info", "debug", "error", "warning")
 
 log = logging.getLogger("raftkv.logs")
 
@@ -64,7 +65,7 @@ FORMATTERS: Final[dict[str, Callable[[str], logging.Formatter]]] = {"text": Text
 
 
 class QueueingHandler(logging.Handler):
-    """Passes each line to a QueuedOutput, with the rank that decides which lines are dropped first."""
+    """Passes each log line to a QueuedOutput, with a priority. A full queue drops lines by that priority."""
 
     def __init__(self, output: QueuedOutput) -> None:
         super().__init__()
@@ -109,7 +110,7 @@ def cycle_level() -> str:
     chosen = CYCLE[(CYCLE.index(current) + 1) % len(CYCLE)]
     root.setLevel(LEVELS[chosen])
     logging.getLogger("asyncio").setLevel(max(LEVELS[chosen], logging.INFO))
-    # Logged at the new level, so that it is shown at any level.
+    # This message is logged at the new level itself, so that the new level never filters it out.
     log.log(LEVELS[chosen], "the log level is now %s", chosen)
     return chosen
 

@@ -5,7 +5,7 @@ import os
 import pwd
 from typing import Final
 
-# A member alone cannot know whether its data directory holds the last copy.
+# The advice starts with a check, because a member cannot know whether its directory holds the last copy of the data.
 REPLACE_MEMBER: Final = (
     "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, "
     "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
@@ -34,7 +34,7 @@ def with_repair(error: Exception) -> str:
 
 
 def user_name(uid: int) -> str:
-    """The user's name, or the number: containers often have no name for it."""
+    """The name of the operating system's user `uid`, or the uid as text if it has no name, as often in containers."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

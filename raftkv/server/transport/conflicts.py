@@ -19,9 +19,10 @@ logger = logging.getLogger("raftkv.transport.conflicts")
 # A conflict is reported for this long after it was last seen. A conflict that persists is seen again within this time,
 # because the other process reconnects or is restarted.
 FOREIGN_SECONDS: Final = 30.0
-# A member's new connection displaces its old one. If the old origin reconnects within this time, the member runs twice.
-# The time exceeds the longest reconnect backoff. It is shorter than a single process needs to notice a broken
-# connection and reconnect from another address (LinkSettings).
+# A member's new connection replaces its old one. If the old connection's host and address (its Origin) connect again
+# within this time, two processes run as that member. The time exceeds the longest reconnect backoff, so a second
+# process is detected. It is shorter than a single process needs to notice a broken connection and reconnect from
+# another address (LinkSettings), so a move is not mistaken for a second process.
 RETURN_SECONDS: Final = 2.0
 
 
@@ -47,17 +48,19 @@ class Conflicts:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        # The owner sets this callback. It returns details about a member of a second cluster, which are appended to the
-        # refusal.
+        # The member sets this callback. It returns details about a peer from a second cluster, which are appended to
+        # the refusal.
         self.explain_foreign: Callable[[Hello], str] = lambda hello: ""
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
         self._displaced: dict[NodeId, tuple[Origin, float]] = {}
-        self._copies: dict[NodeId, tuple[Origin, str]] = {}  # The origin of the refused copy, and the reason.
+        # For each member that runs twice: the Origin of the process that is refused, and the reason.
+        self._copies: dict[NodeId, tuple[Origin, str]] = {}
         # The times at which each member replaced its open connection with a new one from the same origin.
         self._turns: dict[NodeId, list[float]] = {}
-        # For a member that runs twice at one origin: the message, and when that was last seen.
+        # For each member whose two processes have the same Origin: the error message, and when the conflict was last
+        # seen.
         self._twins: dict[NodeId, tuple[str, float]] = {}
-        self._refused_at: dict[NodeId, float] = {}  # When the copy of a member was last refused.
+        self._refused_at: dict[NodeId, float] = {}  # When each member's second process was last refused.
 
     def note_foreign(self, hello: Hello) -> None:
         """A member of another cluster with the same name has connected."""
@@ -87,12 +90,13 @@ class Conflicts:
             self._note_turn(hello, origin)
         if connected is None or connected == origin:
             if connected is None and self._copies.get(node_id, (origin, ""))[0] == origin:
-                self._copies.pop(node_id, None)  # the other process has ended
+                # The member has no open connection, so any other process that ran as this member has ended.
+                self._copies.pop(node_id, None)
                 self._displaced.pop(node_id, None)
             return None
         copy, reason = self._copies.get(node_id, (None, ""))
         if copy == origin:
-            # This origin is already known as the copy.
+            # This connection comes from the member's second process, which was detected earlier.
             self._refused_at[node_id] = self._now()
             return reason
         displaced, displaced_at = self._displaced.get(node_id, (None, 0.0))

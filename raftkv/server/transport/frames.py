@@ -27,7 +27,8 @@ HELLO_FRAME_BYTES_MAX: Final = 4096
 _HEADER: Final = struct.Struct(">II")
 FRAME_OVERHEAD_BYTES: Final = 5  # The maximum size of the msgpack array header that precedes a frame's messages.
 _MESSAGE_BYTES_MIN: Final = 5  # The smallest Raft message has an array header, a type code and three small integers.
-# Even in a tiny frame, the decoder allows arrays of this length. No message has more fields.
+# The decoder limits the length of arrays by the frame's size, but never to less than this. A message is an array of its
+# fields, and no message has more fields than this.
 _ARRAY_ITEMS_FLOOR: Final = 64
 _CONFIGURATION_MEMBERS_MAX: Final = 1024
 
@@ -61,8 +62,8 @@ class Refusal:
 class Goodbye:
     """The sender stops, or closes the connection on purpose: the receiver must not treat its end as a crash.
 
-    A stopping member sends it early and continues to answer. Older versions use it only to tell a deliberate close from
-    a crash.
+    A stopping member sends a Goodbye as soon as it begins to stop, and keeps answering until it closes. Older releases
+    use a Goodbye only to tell a deliberate close from a crash.
     """
 
     source: NodeId
@@ -253,9 +254,12 @@ class FrameReader:
 
     def __init__(self, frame_bytes_max: int) -> None:
         assert frame_bytes_max > 0, "a frame needs room"
-        self.frame_bytes_max = frame_bytes_max  # raised by the owner once the handshake is over
+        self.frame_bytes_max = frame_bytes_max  # The connection raises this limit once the handshake is complete.
         self.needed_message_bytes: Callable[[], int] | None = None
-        """Returns the message size that the cluster's current limits require. An oversized frame triggers the call."""
+        """Returns the largest message size that the cluster's current limits allow.
+
+        It is called when a frame exceeds `frame_bytes_max`, which is then raised to fit a message of that size.
+        """
         self._buffer = bytearray()
 
     @property

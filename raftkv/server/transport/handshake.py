@@ -13,21 +13,21 @@ from raftkv.server.transport.frames import PROTOCOL_VERSION, Hello, Refusal, Rou
 
 # The codes of refusals.
 REMOVED: Final = "removed"  # The peer was removed from this cluster, and stops permanently.
-# The peer is not a member, or its disk was replaced. Without data, it may join as a new member.
+# The peer is not a member, or its disk was replaced. If the peer has no data, it may join as a new member.
 UNKNOWN: Final = "unknown_member"
 FOUNDED: Final = "founded"  # Like UNKNOWN, but the peer is about to bootstrap this cluster, which already exists.
 SAME_NAME: Final = "same_name"  # The peer belongs to another cluster with the same name.
 MISMATCH: Final = "mismatch"  # Any other reason, such as the protocol, the cluster's name or a certificate.
 
-# Release 0.1.0 has no codes and searches the message for these words, so messages must keep them. The words of REMOVED
-# and FOUNDED must be at the end of the message.
+# Release 0.1.0 does not know the codes above. It recognizes a refusal by these phrases, so messages must keep them. The
+# phrases of REMOVED and FOUNDED must be at the end of the message.
 WORDS: Final = {
     REMOVED: "was removed from the cluster",
     FOUNDED: "The cluster exists already, and new members need --join",
     UNKNOWN: "is not part of this cluster",
     SAME_NAME: "both clusters are called",
 }
-DISK_REPLACED: Final = "its disk was replaced"  # These words also mean UNKNOWN.
+DISK_REPLACED: Final = "its disk was replaced"  # In a refusal without a code, this phrase also means UNKNOWN.
 
 
 class Refused(NamedTuple):
@@ -44,7 +44,8 @@ class Refused(NamedTuple):
 def read_refusal(frame: Refusal) -> Refused:
     """The inverse of Refused.frame, also for a peer that sends no code."""
     code, _, message = frame.reason.partition(": ")
-    if code.isidentifier():  # A message without a code never begins with a single word and a colon.
+    if code.isidentifier():
+        # This is a code: no message of a peer that sends no codes begins with a single word and a colon.
         return Refused(code, message)
     message = frame.reason
     for code in (REMOVED, FOUNDED):
@@ -55,8 +56,9 @@ def read_refusal(frame: Refusal) -> Refused:
     return Refused(SAME_NAME if WORDS[SAME_NAME] in message else MISMATCH, message)
 
 
-# The owner's check of a Hello, especially of id and incarnation. It returns None to accept the peer. It raises
-# RaftKVError if it cannot decide yet; the connection is then closed, and the peer retries.
+# The member's own check of a peer's Hello, especially of the node id and the incarnation (the id of the peer's data
+# directory). It returns None to accept the peer. It raises RaftKVError if it cannot decide yet; the connection is then
+# closed, and the peer retries.
 CheckMember: TypeAlias = Callable[[Hello], Refused | None]
 
 

@@ -137,7 +137,7 @@ class Listener:
             self.owner.on_incoming_down(node_id, reset)
 
     def log_refusal(self, key: object, text: str) -> None:
-        """Count a refusal, and log it if its text differs from the last one for this key."""
+        """Count a refused connection. Log `text` unless it repeats the last one for `key` (such as a host)."""
         self.refused += 1
         if self._logged_refusals.get(key) == text:
             return
@@ -270,7 +270,8 @@ class IncomingConnection(asyncio.Protocol):
         self._disarm()
         self._transport = None
         self.lost.set_result(None)
-        # A reset triggers fast failover. A TCP timeout does not count: by then the election timeout has expired.
+        # A reset (an unannounced close by the peer) triggers fast failover. A TCP timeout is not reported as one,
+        # because it takes longer than the election timeout.
         reset = not self._ended_on_purpose and (exc is None or isinstance(exc, ConnectionError))
         self._listener.on_connection_lost(self, reset)
 

@@ -35,9 +35,11 @@ class PeerTls:
         self._files, self._address = files, address
         self.allowed_common_name = allowed_common_name  # One name, or several separated by commas.
         parts = [part.strip() for part in (allowed_common_name or "").split(",")]
-        # The unsplit setting is an allowed name too, because a common name may contain commas. Empty parts are ignored.
+        # The whole setting, commas included, is an allowed name too, because a common name may contain commas. Empty
+        # parts are ignored.
         self._allowed_common_names = {allowed_common_name, *filter(None, parts)}
-        # Name and peer address of every member as the cluster recorded them. Set by the owner.
+        # Returns the name and peer address that the cluster has recorded for each member. PeerRegistry sets this
+        # callback.
         self.known_members: Callable[[], Mapping[NodeId, tuple[str, str]]] = dict
         self.contexts = TlsContexts(files, refusal=self._own_refusal)
 

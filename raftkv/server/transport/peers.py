@@ -226,7 +226,9 @@ class Link:
             sock.close()
             raise
         if cancellation is not None:
-            abort_handshake(sock)  # Cancelling `starting` instead could leave its transport open.
+            # Make the task `starting` fail by aborting its handshake. Cancelling the task could leave its transport
+            # open.
+            abort_handshake(sock)
             await asyncio.wait([starting])
             if starting.cancelled() or starting.exception() is not None:
                 sock.close()
@@ -485,7 +487,8 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError):
         return f"TLS failed: {describe_tls_error(error)}"
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
-        return os.strerror(error.errno)  # asyncio replaces "Connection refused" with its own text
+        # Use the system's text, such as "Connection refused". asyncio's own text omits the cause.
+        return os.strerror(error.errno)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
@@ -506,7 +509,7 @@ class PeerTransport:
         self.identity = identity
         self.limits = limits
         self.needed_message_bytes: Callable[[], int] = lambda: 0
-        """Returns the message size that the cluster's limits require.
+        """Returns the largest message size that the cluster's limits allow.
 
         A message of that size is allowed even if this member's own `limits` are lower.
         """

@@ -1,12 +1,12 @@
 """The binary format of one event.
 
-It is packed once by a put or delete, then used in the tables HEAD and LOG and in the digest.
+A put or delete packs it once. The tables HEAD (current keys) and LOG (history) and the store's checksum all use it.
 
     revision u64, sub u32, kind u8, create_revision u64, version u64, lease i64, key length u32, key, value
 
 Numbers are big-endian, so that the first 12 bytes order the events: they are the position in LOG. The first 13 bytes
-are a pointer to the event, which includes its kind. A tombstone has zeros and no value. The format is used on disk and
-in snapshots.
+(position and kind) serve as a *pointer* to the event. A tombstone has no value, and its create_revision, version and
+lease are 0. The format is used on disk and in snapshots.
 """
 
 import struct
@@ -23,7 +23,7 @@ POSITION: Final = struct.Struct(">QI")
 POSITION_BYTES: Final = 12
 POINTER_BYTES: Final = POSITION_BYTES + 1
 GENERATION: Final = struct.Struct(">QQq")
-"""create_revision, version and lease, which follow the pointer."""
+"""The layout of create_revision, version and lease. They follow the first POINTER_BYTES bytes of a record."""
 
 assert (HEADER.size, POSITION.size) == (HEADER_BYTES, POSITION_BYTES), "the format on disk is fixed"
 

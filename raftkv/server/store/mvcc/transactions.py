@@ -110,7 +110,7 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
 
 
 def _holds(compare: Command, record: bytes | None) -> bool:
-    """Evaluate a compare for one key. A missing key has zeros and no value."""
+    """Evaluate a compare for one key. A missing key has no value, and its revisions, version and lease are 0."""
     result: int = compare[0]
     target: int = compare[1]
     operand: Any = compare[3] or 0
@@ -166,8 +166,8 @@ def _check_puts(mvcc: Mvcc, plan: Plan) -> None:
 def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
     """Whether one of the transaction's earlier deletes covers the key.
 
-    Validation refuses a put of a key that the same transaction deletes, unless that delete is open-ended. etcd panics
-    on such a key.
+    Validation refuses a transaction that puts and deletes the same key, unless the delete's range has no upper end. So
+    only such a delete can match here. etcd panics in that case.
     """
     for delete in deletes:
         end = range_bound(delete[2], delete[3])
@@ -192,7 +192,8 @@ def _execute(
 ) -> Steps[list[list[Any]]]:
     """Execute a plan. Each response is the code of the operation, followed by its answer without the status.
 
-    A plan that only reads has a `read_revision`. Otherwise its ranges see the changes in progress.
+    A read-only transaction passes the revision to read at as `read_revision`. Without it, each range read sees the
+    transaction's earlier writes.
     """
     responses: list[list[Any]] = []  # The responses of the innermost open transaction.
     outer: list[list[list[Any]]] = []  # The responses of the transactions that enclose it.

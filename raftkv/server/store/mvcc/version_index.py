@@ -1,9 +1,9 @@
 """Records of the table PAST: an index that finds the superseded versions and tombstones of a key in LOG.
 
-So a range at an old revision needs one look-up per key that has changed since, not a scan of the history. The pointers
-of a key that were committed together share a record. Its key is the encoded user key plus the position of the oldest
-pointer; its value is the pointers (records.py) in ascending order. One floor look-up and one bisection find the version
-at a revision.
+LOG is the table of all events; a *pointer* is an event's position there plus its kind (records.py). The pointers of a
+key that were committed together share a record. Its key is the encoded user key plus the position of the oldest
+pointer; its value is the pointers in ascending order. One floor look-up and one bisection find the version at a
+revision. So a range at an old revision needs one look-up per key that has changed since, not a scan of the history.
 
 The encoding preserves the order of user keys: a zero byte becomes 00 ff, and 00 01 ends the key. An encoded key longer
 than PLAIN_KEY_BYTES is truncated there and followed by a digest, and the value starts with the whole key. Keys that
@@ -30,7 +30,7 @@ LAST_POSITION: Final = b"\xff" * POSITION_BYTES
 
 
 def encode_key(key: bytes) -> bytes:
-    """The part of a PAST key before the position."""
+    """Encode a user key. In the table PAST, a record's key is this encoding followed by an event's position."""
     encoded = key.replace(b"\0", b"\0\xff") + b"\0\1"
     if len(encoded) <= PLAIN_KEY_BYTES:
         return encoded
@@ -40,7 +40,7 @@ def encode_key(key: bytes) -> bytes:
 def seek_key(key: bytes) -> bytes:
     """The position to start searching for `key` and later keys.
 
-    If keys share a long prefix, the search also finds smaller ones.
+    Long keys are truncated in the table. So the search also finds smaller keys that have the same truncated prefix.
     """
     return (key.replace(b"\0", b"\0\xff") + b"\0\1")[:PLAIN_KEY_BYTES]
 
@@ -60,7 +60,7 @@ def decode_item(item: Item) -> tuple[bytes, bytes]:
 
 
 def pack_pointers(key: bytes, pointers: Sequence[bytes]) -> Iterator[Item]:
-    """The records for the pointers of one key, oldest first."""
+    """Build the PAST records for one key from the pointers to its old versions, oldest first."""
     encoded = encode_key(key)
     head = _U32.pack(len(key)) + key if is_long(encoded) else b""
     for start in range(0, len(pointers), _POINTERS_MAX):
@@ -69,7 +69,7 @@ def pack_pointers(key: bytes, pointers: Sequence[bytes]) -> Iterator[Item]:
 
 
 def pack_all_pointers(keys: Sequence[bytes], past: Mapping[bytes, bytes | list[bytes]]) -> list[Item]:
-    """The records for the pointers of all these keys. `past`: one pointer or several by key, as in an overlay."""
+    """Build the PAST records for all `keys`. `past` maps a key to the pointer, or pointers, to its old versions."""
     items: list[Item] = []
     for key in keys:
         held = past.get(key)
@@ -95,13 +95,13 @@ def unpack_pointers(item: Item) -> tuple[bytes, list[bytes]]:
 
 
 def newest_pointer(item: Item, revision: int) -> bytes:
-    """The newest pointer of a record at or before `revision`. The first pointer must be at or before it."""
+    """The newest pointer in a PAST record whose revision is at most `revision`. The record must have one."""
     found = newest_of(unpack_pointers(item)[1], revision)
     assert found is not None, "the record was found by its oldest pointer"
     return found
 
 
 def newest_of(pointers: Sequence[bytes], revision: int) -> bytes | None:
-    """The newest of ascending pointers at or before `revision`, or None."""
+    """The newest of `pointers` whose revision is at most `revision`, or None. `pointers` must be sorted."""
     position = bisect_left(pointers, POSITION.pack(revision + 1, 0))
     return pointers[position - 1] if position else None

@@ -1,8 +1,8 @@
 """The commands of pools, and `schedule_pools`, which grants requests at the end of each log entry.
 
-So resources that an entry has freed are granted again in the same entry. All grants of one decision share one revision.
-Decisions use only replicated time. POOL_TICK just advances that time: `schedule_pools` handles all deadlines that have
-passed, in whichever entry comes first.
+Resources that an entry frees are granted again in the same entry. All grants of one scheduler run share one revision.
+The scheduler uses only replicated time, which is the time recorded in log entries. POOL_TICK only advances that time.
+`schedule_pools` handles a deadline in the first entry that reaches it, whether or not that entry is a POOL_TICK.
 """
 
 import json
@@ -70,7 +70,7 @@ def set_pool(state: "State", command: Command) -> Answer:
 
 
 def configure_pool(state: "State", command: Command) -> Answer:
-    """POOL_CONFIGURE: as `set_pool`, but only the entries that it names change."""
+    """POOL_CONFIGURE: like `set_pool`, but within a setting such as the quotas, only the named entries change."""
     validate(command, state.cluster.settings)
     _, _, name, flags, changes = command
     pool = _pool_to_set(state, name, flags)
@@ -83,7 +83,10 @@ def configure_pool(state: "State", command: Command) -> Answer:
 
 
 def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
-    """The pool, or with CREATE an empty one. Raises PoolExists, PoolNotFound or InvalidRequest."""
+    """The existing pool `name`, or a new empty pool if `flags` has CREATE.
+
+    Raises PoolExists, PoolNotFound or InvalidRequest.
+    """
     pools = state.pools
     pool = pools.pools.get(name)
     if flags & CREATE:
@@ -99,7 +102,10 @@ def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
 
 
 def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amounts | None], most: int) -> Pool:
-    """The pool with these machines, except those that are None. Raises PoolBusy or InvalidRequest."""
+    """A copy of the pool with the machines in `listed`. An entry whose value is None is left out.
+
+    Raises PoolBusy or InvalidRequest.
+    """
     pools = state.pools
     if not pool.machines:
         pools.sync(state.mvcc.events)
@@ -166,15 +172,16 @@ def request_grant(state: "State", command: Command) -> Answer:
 
 
 def ask_extended(state: "State", command: Command) -> Answer:
-    """POOL_ASK_EXTENDED."""
+    """POOL_ASK_EXTENDED: like POOL_ASK, but it also raises the store's format version to TEAMS_FORMAT."""
     answer = request_grant(state, command)
     state.upgrade_format(TEAMS_FORMAT)
     return answer
 
 
 def _granted(revision: Revision, request: Request | None) -> Answer:
-    """The answer to a request, with its token, and its machines if it has some."""
-    if request is None:  # The change lowered `max_wait_ms` below the time already waited, so the request was dropped.
+    """The answer to a pool request: its fencing token (0 if it is not granted), and its machines if it has any."""
+    if request is None:
+        # The request was dropped: the client lowered its `max_wait_ms` below the time that it had already waited.
         return [OK, revision, 0]
     return [OK, revision, request.token, *([request.machines] if request.machines else [])]
 
@@ -263,7 +270,7 @@ def release(state: "State", command: Command) -> Answer:
 
 
 def tick(state: "State", command: Command) -> Answer:
-    """POOL_TICK: the time of the entry has already advanced the replicated clock."""
+    """POOL_TICK: only run the scheduler. The entry's timestamp has already advanced the replicated clock."""
     return [OK, schedule_pools(state)]
 
 
@@ -305,8 +312,8 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
 def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
     """Make the grants and return them.
 
-    A decision can move a blocked request ahead of the fair-share order (`keeps_turn`, rule 7 of schedule.py). The
-    decision is then repeated with the new order.
+    The scheduler can move a blocked request ahead of the order by tenants' fair shares, so that it does not starve
+    (`keeps_turn`, rule 7 of schedule.py). It then runs again with the new order.
     """
     granted: list[Request] = []
     while True:

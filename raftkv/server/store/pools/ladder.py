@@ -19,7 +19,7 @@ _FLAGS: Final = bytes.maketrans(b"01", b"\0\1")
 
 
 def flags(bits: Bits) -> bytes:
-    """One byte for each bit up to the highest that is set, for `itertools.compress`."""
+    """Expand a bit set to one byte (0 or 1) per bit, lowest bit first, as a selector for `itertools.compress`."""
     return bin(bits)[:1:-1].encode().translate(_FLAGS)
 
 
@@ -37,8 +37,9 @@ def numbers(bits: Bits) -> list[int]:
 class Ladder:
     """A sorted index that answers queries with bit sets. `all` is the bit set of all items.
 
-    The items are kept in blocks, each with its own bit set. `bits_of` gives the set that the last field of an item
-    stands for. The sets of two items must not overlap.
+    Each item is a tuple, whose last field `bits_of` turns into the item's bit set. By default that field is the number
+    of one bit. The sets of two items must not overlap. The items are kept in blocks, and each block stores the union of
+    its items' sets.
     """
 
     __slots__ = ("_before", "_bits", "_bits_of", "_blocks", "_known", "all")

@@ -1,15 +1,15 @@
 """The latest time at which a waiting request starts, if no request arrives and no pool or limit changes.
 
-Running the scheduler with each grant at its limit would give no bound: a grant that ends early changes who gets which
-machine, who is backfilled, and the shares, and that can delay a request. These two bounds hold no matter when grants
-end:
+Simulating the scheduler with every grant running to its limit gives no upper bound. A grant that ends early changes
+the choice of machines, the backfilled requests and the tenants' fair shares, which can delay a request. This module
+computes two upper bounds that hold no matter when grants end:
 
 - `_in_order`, for a request whose predecessors in the queue are known and are never skipped. Backfill computes a latest
   start for the first blocked request (rule 6 of schedule.py); this does so for each request in turn.
 - `_in_any_order`, for all others. A request only waits while a pool or its tenant's quota is full, and the grants and
   the requests that may come first can keep them full only for a limited time.
 
-Each gives up after STEPS_MAX steps. This is a read: apply does not depend on it.
+Each computation gives up after STEPS_MAX steps. Only reads use the result; applying the log does not depend on it.
 """
 
 from heapq import heapify, heappop, heappush, merge
@@ -24,7 +24,9 @@ from raftkv.server.store.pools.schedule import Decision
 from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
 
 STEPS_MAX = 2_000  # One step examines one request, grant or machine.
-_WHOLE: Final = 1 << 40  # The fixed-point load that fills one machine, one pool without machines, or one quota.
+# The number 1 in fixed-point form. A request's load is the fraction that it fills of one machine, of one pool without
+# machines, or of one quota.
+_WHOLE: Final = 1 << 40
 
 
 class _Unknown(Exception):
@@ -55,7 +57,8 @@ def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str
         return {"wait_ms": starts_ms - request.submitted_ms, "max_wait_ms": request.max_wait_ms}
     if unlimited is None:
         return {"unknown": TOO_MANY_REQUESTS}
-    # The request is not named, because the user may have no right to see its pool.
+    # `unlimited` is in other pools than this request, and the user may have no right to see those. So the answer omits
+    # its id.
     if request.demand.keys().isdisjoint(unlimited.demand):
         return {"unknown": NO_RUN_LIMIT}
     return {"unknown": NO_RUN_LIMIT, "waiting" if unlimited.waits else "grant": unlimited.id}
@@ -81,10 +84,10 @@ class _Bounds:
         self._steps = 0
 
     def compute(self) -> tuple[Milliseconds, Request | None]:
-        """The smaller of the two bounds.
+        """The smaller of the upper bounds on the start time that `_in_order` and `_in_any_order` compute.
 
-        If there is none, the time is NEVER_MS. The second result names a grant or request without a run limit, if that
-        is the cause.
+        If neither finds a bound, the time is NEVER_MS. If the cause is a grant or request without a run limit, that one
+        is the second result.
         """
         starts_ms, unlimited = NEVER_MS, None
         for bound in (self._in_order, self._in_any_order):
@@ -94,7 +97,7 @@ class _Bounds:
             except _Unknown as unknown:
                 unlimited = unlimited or unknown.unlimited
                 continue
-            # With no request ahead, the first bound is exact, so the second cannot improve it.
+            # With no request ahead, the result of `_in_order` is exact, so `_in_any_order` cannot improve it.
             if starts_ms < NEVER_MS and not self._before:
                 break
         return starts_ms, unlimited
@@ -116,16 +119,17 @@ class _Bounds:
     def _keeps_place(self) -> bool:
         """Whether the order of the queue up to this request cannot change."""
         lines = self._lines
-        # In FIRST_FORMAT the order is not certain: weights are rounded, and backfill ignores the end times of grants
-        # made in the same decision.
+        # In the oldest store format (FIRST_FORMAT) the order can change: weights are rounded, and backfill ignores the
+        # end times of grants made in the same run of the scheduler.
         if not self._has_teams or not self._bit & self._requests.able():
             return False
         if not any(line.pool.share for line in lines):
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.keeps_turn:
             return False
-        # A request that waits for other machines can also get `keeps_turn` later, and the weights then decide between
-        # the two. So this request must block all machines, or be first by weight.
+        # `keeps_turn` puts this request ahead of the fair-share order. A request that waits for other machines can get
+        # that flag later, and the heavier of the two then comes first. So this request is sure to stay first only if it
+        # blocks all machines or has the highest weight.
         return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
 
     def _blocks_all(self, line: Line) -> bool:
@@ -142,7 +146,7 @@ class _Bounds:
         return self._all if may_be_passed_over else first
 
     def _within_quota(self, line: Line, name: str, among: Bits) -> bool:
-        """Whether a tenant's quota has room for all of its requests in a set at once."""
+        """Whether the quota of the tenant `name` allows granting all of its requests in `among` at the same time."""
         quota, tenant = line.pool.quota_of(name), line.tenants.get(name)
         if not quota or tenant is None:
             return True
@@ -156,13 +160,14 @@ class _Bounds:
                         return False
         return True
 
-    # The first bound.
+    # The upper bound for a request whose position in the queue is fixed.
 
     def _in_order(self) -> Milliseconds:
         """The latest start if requests start in queue order, each as soon as it fits.
 
-        Returns NEVER_MS if this bound does not apply. Later requests are ignored: backfill grants them only resources
-        that no predecessor needs, or only until a predecessor's latest start.
+        Returns NEVER_MS if this bound does not apply. Requests further back in the queue cannot delay this one, so they
+        are ignored. Backfill gives them only resources that no request ahead needs, or resources that they return
+        before a request ahead must start.
         """
         requests, now_ms = self._requests, self._from_ms
         if not self._keeps_place() or self._before & ~requests.able():
@@ -202,8 +207,8 @@ class _Bounds:
     def _machine_ms(self, line: Line, request: Request, planned: list[_Planned], now_ms: Milliseconds) -> Milliseconds:
         """The time at which some machine has room, no matter which machines the predecessors get.
 
-        A *place* is room for the request on one machine. The request needs one more place than its predecessors can
-        occupy.
+        The function counts *places*: a machine has one place for each copy of the request that would fit on it. The
+        request is sure to fit once there are more places than the requests ahead of it can occupy.
         """
         machines, wanted = line.machines, request.demand[line.name]
         among, capacity = machines.large_enough(wanted, request.avoid), machines.capacity
@@ -252,12 +257,13 @@ class _Bounds:
         holders += [self._requests[one.id] for one in planned if one.ends_ms == NEVER_MS and _meet(one.machines, among)]
         return _largest([one for one in holders if not wanted.keys().isdisjoint(one.demand[line.name])], line, wanted)
 
-    # The second bound.
+    # The upper bound for any order of the queue.
 
     def _in_any_order(self) -> Milliseconds:
         """The bound that holds for any order: the sum of the times for which others can keep the request waiting.
 
-        The request waits only while its tenant's quota is full, or while the first blocked request does not fit.
+        The request waits only while its tenant's quota is full, or while the first blocked request in the queue (this
+        one or one ahead of it) does not fit.
         """
         request, rivals = self._request, self._rivals()
         self._spend(sum(line.granted + (rivals & line.order.all).bit_count() for line in self._lines))
@@ -297,7 +303,8 @@ class _Bounds:
             for resource, amount in one.demand[line.name].items():
                 if resource in capacity:
                     full[resource] = min(full.get(resource, NEVER_MS), capacity[resource] - amount + 1)
-        # The remaining run time and the load of each holder. The loads on a full machine add up to at least _WHOLE.
+        # `runs` has the remaining run time and the load of each holder. The load is the fraction of a full machine that
+        # the holder occupies, with _WHOLE as 1. So the loads on a full machine add up to at least _WHOLE.
         runs: list[tuple[Milliseconds, int]] = []
         for one in holders:
             load = 0
@@ -306,9 +313,10 @@ class _Bounds:
                     load = max(load, -(-amount * _WHOLE // full[resource]))
             if load and one is not self._request:
                 runs.append((self._left_ms(one), min(load, _WHOLE)))
-        # Keeping all machines full for a time T takes count * _WHOLE * T of work. Each holder contributes load *
-        # min(its run time, T). `work` is the contribution of the holders that have ended by T. `lack` is the load that
-        # is missing to fill all machines with only the holders that still run at T.
+        # Find the longest time T for which the holders can keep all machines full. Work is load times duration: full
+        # machines need count * _WHOLE * T of it, and a holder supplies its load * min(its run time, T). `work` is the
+        # work of the holders that have ended by T. `lack` is the load that the other holders leave unfilled. The ended
+        # holders must make up for that, so T is work / lack.
         work, lack = 0, count * _WHOLE - sum(load for _, load in runs)
         for run_ms, load in sorted(runs):
             if lack > 0 and (run_ms == NEVER_MS or work < lack * run_ms):
@@ -336,7 +344,10 @@ class _Counted:
         heapify(self._ends)
 
     def room_ms(self, wanted: Amounts) -> Milliseconds:
-        """End grants until `wanted` is free. Returns the last of those ends, or 0."""
+        """Simulate the ends of grants, earliest first, until `wanted` is free.
+
+        Returns the time of the last such end: 0 if none was needed, NEVER_MS if `wanted` never becomes free.
+        """
         ends_ms = 0
         while any(amount > self._free[resource] for resource, amount in wanted.items()):
             if not self._ends:
@@ -369,7 +380,7 @@ def _grants(line: Line) -> Iterator[Request]:
 
 
 def _is_on(line: Line, grant: Request, among: Bits) -> bool:
-    """Whether a grant is on one of the machines. In a pool without machines all are."""
+    """Whether a grant runs on one of the machines in `among`. It is always True in a pool without machines."""
     if not line.pool.machines:
         return True
     number = line.machines.number_of.get(grant.machines[line.name])
@@ -377,7 +388,10 @@ def _is_on(line: Line, grant: Request, among: Bits) -> bool:
 
 
 def _meet(machines: Bits, others: Bits) -> bool:
-    """Whether two requests may get the same machine. In a pool without machines both sets are empty."""
+    """Whether two requests compete for a machine, given the set of machines that each may get.
+
+    In a pool without machines both sets are empty, and the result is True.
+    """
     return machines == others or bool(machines & others)
 
 

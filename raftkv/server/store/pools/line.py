@@ -1,7 +1,7 @@
 """The index of one pool: its waiting requests by order, demand and tenant, and what its grants hold.
 
-All of it is derived from the records of pools and requests. Sets of requests are bits (ladder.py). Members number the
-requests differently, so no result may depend on the number of a bit.
+All of it is derived from the records of pools and requests. A set of requests is an integer with one bit per request
+(ladder.py). Members assign these bits differently, so no result may depend on which bit a request has.
 """
 
 from bisect import bisect_left, insort
@@ -16,8 +16,8 @@ from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
-# A tenant's share (the fraction of the pool that it uses) is stored as an integer: multiplied by this and rounded down.
-# That preserves the exact order of shares, because their denominators are below 2**128.
+# A tenant's share is the fraction of the pool that it uses. It is multiplied by this scale and rounded down to an
+# integer. Different shares stay different: their denominators are below 2**128, so they differ by more than 2**-256.
 _SHARE_SCALE: Final = 1 << 256
 _BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
@@ -40,12 +40,15 @@ class Tenant:
 
 
 class Line:
-    """The index of one pool's queue and grants. `over_quota`, `held` and `shares` are valid after `refresh`."""
+    """The index of one pool's queue and grants.
+
+    The attributes `over_quota`, `held` and `shares` are up to date only after a call of `refresh`.
+    """
 
     def __init__(self, name: str, pool: Pool) -> None:
         self.name = name
         self.pool = pool
-        self.order = Ladder()  # All waiting requests, sorted by `place`.
+        self.order = Ladder()  # All waiting requests, sorted by the key that the method `place` returns.
         # The requests whose queue position follows this pool's settings. A request for several pools is ranked by only
         # one of them (`Requests.lane`).
         self.ranked: Bits = 0
@@ -60,12 +63,14 @@ class Line:
         self.shares = Ladder(bits_of=int)  # Each item is (share, tenant, set of requests).
         self.tenants: dict[str, Tenant] = {}
         self.stale: set[str] = set()  # The tenants that `refresh` must update.
-        self.links: dict[str, int] = {}  # For each other pool, how many waiting requests also want that pool.
+        # For each other pool, how many of this pool's waiting requests also want that one.
+        self.links: dict[str, int] = {}
         self.granted = 0
         self.used: Amounts = {}
         self.used_on: dict[str, Amounts] = {}
         self.ends: dict[str, Ends] = {}  # The end times of grants by machine. A pool without machines uses NO_MACHINE.
-        self.first_ends: list[tuple[Milliseconds, str]] = []  # The earliest end on each machine, sorted.
+        # For each machine, the time at which its first grant must end. The list is sorted by time.
+        self.first_ends: list[tuple[Milliseconds, str]] = []
         self.set_machines()
 
     @property
@@ -76,7 +81,8 @@ class Line:
     def place(self, request: Request, number: int) -> Item:
         """The sort key of a waiting request. All requests gain weight at the same rate, so time does not change it.
 
-        The second field is the negated weight at time 0, in points multiplied by HOUR_MS.
+        The key's second field is the weight that the request would have had at time 0. It is negated, so that the
+        heaviest request sorts first, and multiplied by HOUR_MS, so that it is an integer.
         """
         pool = self.pool
         of_class = pool.classes.get(request.klass, 0)
@@ -160,7 +166,7 @@ class Line:
         self.keeping &= others
 
     def use(self, request: Request, sign: int) -> None:
-        """Count what a grant holds (1), or stop counting it (-1)."""
+        """Add a grant's resources to the usage if `sign` is 1, or subtract them if it is -1."""
         tenant, amounts = self._tenant(request.tenant), request.demand[self.name]
         self.granted += sign
         _add(self.used, amounts, sign)
@@ -181,7 +187,7 @@ class Line:
                     self.machines.free.add(self.machines.number_of[machine], resource, -sign * amount)
 
     def expect_end(self, request: Request, ends_ms: Milliseconds, sign: int) -> None:
-        """Note when a grant must end (1), or forget it (-1)."""
+        """Record the time at which a grant must end if `sign` is 1, or remove that record if it is -1."""
         machine = request.machines.get(self.name, NO_MACHINE)
         self._note_change(machine)
         ends = self.ends.setdefault(machine, Ends())
@@ -211,8 +217,8 @@ class Line:
         """
         self.could_get.update()
         self.fit_now.update()
-        # All outdated items leave `shares` before any is added. The bit of a removed request may now belong to another
-        # tenant's request, and items must not have bits in common.
+        # Remove all outdated items from `shares` before adding any. Two items must not contain the same request bit,
+        # and the bit of a removed request may have been reused for another tenant's request.
         for name in self.stale:
             while self.tenants[name].share_items:
                 self.shares.remove(self.tenants[name].share_items.pop())
@@ -247,8 +253,9 @@ class Line:
             tenant.share_items.append((_BEFORE_ALL_SHARES, name, keeping))
             rest ^= keeping
         if tenant.grants and rest & able & self.ranked:
-            # The tenant's first request is ranked by a share that omits the tenant's grants that overtook it. Otherwise
-            # backfill could keep the tenant's share high for ever, and a large request would starve.
+            # Later requests of this tenant may have been granted before its first waiting one. Those grants are left
+            # out of the fair share by which the first request is ranked. Otherwise backfill could keep the tenant's
+            # share high for ever, and a large request would starve.
             number = self.order.first(rest & able & self.ranked)[-1]
             first, used = waiting[number], dict(tenant.used)
             for _, _, grant in tenant.grants[bisect_left(tenant.grants, (first.order + 1,)) :]:
@@ -266,7 +273,7 @@ class Line:
         return self.pool.tenant_weights.get(tenant, self.pool.tenant_weights.get(ANY_TENANT, 1))
 
     def dominant(self, tenant: str, used: Amounts) -> tuple[int, str]:
-        """The tenant's dominant share and its resource.
+        """The tenant's dominant share, as in Dominant Resource Fairness, and the resource that determines it.
 
         The share is the largest fraction of any resource in `used`, times _SHARE_SCALE, divided by the tenant's weight.
         """
@@ -275,7 +282,10 @@ class Line:
         return max(parts, default=(0, ""))
 
     def room_ms(self, wanted: Amounts, among: Bits) -> Milliseconds:
-        """The latest time at which one of the machines has room, if no other request is granted. 0 means now."""
+        """The time by which `wanted` is sure to be free on a machine in `among`. 0 means now.
+
+        It assumes that every grant runs to its limit, and that no other request is granted.
+        """
         machines = self.machines
         if machines.free.enough(wanted, among):
             return 0
@@ -318,7 +328,8 @@ class Line:
 class Matches:
     """For each machine of a pool, the waiting requests that fit on it and do not avoid it.
 
-    The bit of a removed request is cleared lazily. The next request reuses it, and often matches the same machines.
+    Each set has one bit per request. The bit of a removed request is cleared lazily, because the next new request
+    reuses that bit and often fits on the same machines.
     """
 
     __slots__ = ("_known", "_left", "_levels", "_line", "_of", "_outdated")
@@ -330,7 +341,8 @@ class Matches:
         self._outdated: Bits = line.machines.all  # The machines that `update` must recompute.
         # For the number of each removed request, the machines that still have its bit set.
         self._left: dict[int, Bits] = {}
-        self._known: dict[Bits, Bits] = {}  # recent results of `on`
+        # A cache of the method `on`: for a set of machines, the requests that fit on one of them.
+        self._known: dict[Bits, Bits] = {}
 
     def add(self, request: Request, number: int) -> None:
         bit, machines = 1 << number, self._machines_of(request)

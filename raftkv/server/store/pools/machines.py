@@ -46,7 +46,7 @@ class Ends:
         """The time at which enough grants have ended for `wanted` to be free, or `before_ms` if that is earlier."""
         grants, sums = self._grants, self._sums
         count = bisect_left(grants, (before_ms,))
-        if count < len(sums):  # most machines are ruled out here
+        if count < len(sums):  # Fast path: on most machines, the grants that end before `before_ms` do not free enough.
             freed = sums[count]
             for resource, amount in wanted.items():
                 if freed.get(resource, 0) + free.get(resource, 0) < amount:
@@ -86,14 +86,17 @@ class Levels:
         return 0 if ladder is None else ladder.above(amount)
 
     def enough(self, wanted: Amounts, among: Bits) -> Bits:
-        """The machines that have all that is wanted."""
+        """The machines in `among` that have at least the `wanted` amount of each resource."""
         for resource, amount in wanted.items():
             if among:
                 among &= self.above(resource, amount - 1)
         return among
 
     def smallest(self, resources: Iterable[str], among: Bits) -> int:
-        """The machine with the least of the first resource; later resources break ties. All must have the resources."""
+        """The machine in `among` with the least of the first resource. Later resources break ties.
+
+        Every machine in `among` must have all of `resources`.
+        """
         for resource in resources:
             ladder = self._ladders[resource]
             among &= ladder.below((ladder.first(among)[0] + 1,))
@@ -112,7 +115,10 @@ class Levels:
 
 
 class Machines:
-    """The capacity of the machines and what is free on them, which can be negative after a change of the capacity."""
+    """The capacity and the free resources of a pool's machines.
+
+    A free amount can be negative if the capacity was lowered while it was in use.
+    """
 
     __slots__ = ("all", "capacity", "free", "names", "number_of")
 

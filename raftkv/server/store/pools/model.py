@@ -40,7 +40,8 @@ class Pool:
     machines: dict[str, Amounts] = field(default_factory=dict)
     share: bool = False
     tenant_weights: dict[str, int] = field(default_factory=dict)
-    # The highest weight that a user may give a request. None: it is not set (store/auth/tenants.py).
+    # The highest weight that a user may give a request. With None, the limit depends on the user's permissions
+    # (store/auth/tenants.py).
     weight_max: int | None = None
 
     def pack(self) -> bytes:
@@ -53,10 +54,11 @@ class Pool:
 
 @dataclass(slots=True)
 class Request:
-    """One request.
+    """A request for resources of one or more pools, either waiting or granted.
 
-    `token` 0: it waits. `notice_ms`: when the end of its grant was announced (0: not yet). `ends_ms`: when the grant
-    ends. `avoid`: machines that it gets only if no other one is large enough. `machines`: the ones it got, by pool.
+    `token` is the fencing token of the grant, or 0 while the request waits. `notice_ms` is when the end of the grant
+    was announced (0: not yet), and `ends_ms` is when it then ends. `avoid` lists machines that the request gets only if
+    no other one is large enough. `machines` has the granted machine for each pool.
     """
 
     id: str
@@ -76,8 +78,11 @@ class Request:
     ends_ms: Milliseconds = 0
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
-    user: str = ""  # The owner. It is empty if the request was made without authentication, or in FIRST_FORMAT.
-    # True once the request goes ahead of the fair-share order, so that it cannot starve (rule 7 of schedule.py).
+    # The user who made the request. It is empty if authentication was off, or if the store had its oldest format
+    # (FIRST_FORMAT).
+    user: str = ""
+    # True once the scheduler has moved the request ahead of the order by tenants' fair shares, so that it cannot starve
+    # (rule 7 of schedule.py).
     keeps_turn: bool = False
 
     def pack(self) -> bytes:
@@ -97,7 +102,7 @@ class Request:
         )
 
     def changed_to(self, other: "Request") -> "Request":
-        """This request with the options of a later one.
+        """A copy of this request with the options of `other`, which is a later request with the same id.
 
         The request keeps its age. A grant whose end was already announced is returned unchanged.
         """
@@ -118,7 +123,8 @@ class Request:
 def _pack(fields: tuple[Any, ...], first_count: int) -> bytes:
     """Pack the fields, omitting empty trailing ones beyond the first `first_count`.
 
-    Version 0.1 has only those first fields, so a record that uses no newer field has the same bytes as there.
+    Release 0.1 knows only the first `first_count` fields. A record that uses no newer field is therefore packed to the
+    same bytes as in that release.
     """
     while len(fields) > first_count and not fields[-1]:
         fields = fields[:-1]
@@ -135,7 +141,7 @@ def unpack_request(data: bytes) -> Request:
 
 
 def settings_of(pool: Pool) -> dict[str, Any]:
-    """The settings of a pool: all those of POOL_SET, and the newer ones only if they are set."""
+    """The settings of a pool as a dict. Settings that are newer than the command POOL_SET are omitted unless set."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
     if pool.weight_max is None:
         del settings["weight_max"]
@@ -151,7 +157,11 @@ def main_pool(request: Request) -> str:
 
 
 def weight_milli(request: Request, pools: Mapping[str, Pool], now_ms: Milliseconds) -> int:
-    """The weight in milli-points: that of the request and its class, increased by age and staleness."""
+    """The request's priority, in thousandths of a point.
+
+    It is the sum of the request's own weight, the weight of its class, and points for its age and staleness. Staleness
+    is the time since the request's data was last processed. The client states it, and it grows with the age.
+    """
     pool = pools.get(main_pool(request))
     if pool is None:
         return request.weight * MILLI
@@ -171,7 +181,7 @@ def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
 
 
 def eligible_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds | None:
-    """The first time at which the weight reaches the threshold. None: never.
+    """The first time at which the request's growing weight reaches its pools' threshold. None means never.
 
     It does not depend on the current time, so that a restarted member computes the same value.
     """

@@ -1,4 +1,4 @@
-"""The replicated state of pools: records in META, which are part of commits, snapshots and the digest.
+"""The replicated state of pools: records in the table META, covered by commits, snapshots and the state's checksum.
 
 Each request has a record, which the scheduler uses, and a key, which clients can watch, wait for and use as a guard.
 The key is under `raftkv.pools/r/` while the request waits, and under `raftkv.pools/g/` when it is granted. It is
@@ -39,7 +39,8 @@ class Pools:
         self.deadline_ms: Milliseconds | None = None
         self.dirty = False
         self.seen = 0
-        # Requests whose key was detached from its lease. They are ended, because the lease would no longer end them.
+        # The ids of requests whose key was overwritten without its lease. The scheduler ends these requests, because
+        # the expiry of the lease would no longer end them.
         self.overwritten: set[str] = set()
         self._changed: set[bytes] = set()
         self._effects: list[bytes] = []
@@ -89,7 +90,7 @@ class Pools:
         self.dirty = True
 
     def take_effects(self) -> list[bytes]:
-        """The changes since the last call, in order, for the digest."""
+        """The packed changes since the last call, in order. The store adds them to its checksum (`Store.digest`)."""
         effects, self._effects = self._effects, []
         return effects
 
@@ -115,7 +116,7 @@ class Pools:
 
 
 def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
-    """The committed state at a replicated time.
+    """Load the pools and requests from disk. `clock_ms` is the replicated time of the stored state.
 
     The scheduler need not run now, because it ran after every entry. Only its next deadline is computed.
     """

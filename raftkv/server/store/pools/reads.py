@@ -1,6 +1,6 @@
 """The reads of pools: their usage, the queue, and why a request waits.
 
-The reasons are not stored. They are computed by running the scheduler again, at the applied replicated time.
+The reasons are not stored. They are computed by running the scheduler again, at the time of the last applied entry.
 That time stands still on an idle cluster. So durations are counted up to `now_ms`, the leader's clock, if it is later.
 """
 
@@ -80,7 +80,7 @@ class QueueCursor:
         self._rows: list[dict[str, Any]] = []
 
     def step(self) -> bool:
-        """Make some rows. True: the answer is complete."""
+        """Build the next STEP_ROWS rows of the listing. Returns True when the answer is complete."""
         rows, done = self._rows, len(self._rows)
         rows += [_request_map(request, self._now_ms) for request in self._listed[done : done + STEP_ROWS]]
         start = max(0, done - len(self._listed))
@@ -121,8 +121,9 @@ def _waiting_rows(
         ranked = set(numbers(line.ranked))
         shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
         turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
-    seen = dict.fromkeys(decisions, 0)  # how many requests so far want each pool
-    seen_several = dict.fromkeys(decisions, 0)  # For each pool, the set of those requests that also want other pools.
+    seen = dict.fromkeys(decisions, 0)  # For each pool, how many of the requests that the loop has passed want it.
+    # For each pool, the bit set of the passed requests that want it and at least one other pool.
+    seen_several = dict.fromkeys(decisions, 0)
     for turn in sorted(turns):
         listed = len(rows)
         if listed == waiting_max:

@@ -17,8 +17,8 @@ from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms
 class Requests:
     """All requests by id.
 
-    `unsettled` has the pools in which a decision might grant something. It is only an optimization: a member that has
-    just started has all pools in it, and makes the same grants.
+    `unsettled` names the pools in which the scheduler might grant something; it skips the others. That is only an
+    optimization: a member that has just started examines all pools, and makes the same grants.
     """
 
     def __init__(self, pools: Mapping[str, Pool]) -> None:
@@ -37,7 +37,8 @@ class Requests:
         # The requests whose weight is below their pools' threshold, sorted by the time at which they reach it.
         self._early = Ladder()
         self._unable: Bits = 0
-        # These three hold the value under which each request is indexed, which is needed to remove it.
+        # The next three dicts remember each request's sort key in `_early`, `by_run` and `Line.ends`. The key is needed
+        # to remove the request from that index.
         self._early_ms: dict[int, Milliseconds] = {}
         self._run_ms: dict[int, Milliseconds] = {}
         self._ends_ms: dict[str, Milliseconds] = {}
@@ -116,11 +117,14 @@ class Requests:
                 self.unsettled.add(name)
 
     def able(self) -> Bits:
-        """The waiting requests that have reached the threshold, and are not larger than a pool or a quota."""
+        """The waiting requests that may be granted once there is room.
+
+        Their weight has reached their pools' threshold, and their demand exceeds no pool's capacity and no whole quota.
+        """
         return self._numbers & ~(self._unable | self._early.all)
 
     def ever_able(self) -> Bits:
-        """The requests that are `able`, and those that will be once they reach the threshold."""
+        """The result of `able`, plus the requests that join it once their growing weight reaches the threshold."""
         return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
 
     def end_ms(self, grant: Request) -> Milliseconds:
@@ -128,7 +132,7 @@ class Requests:
         return self._ends_ms[grant.id]
 
     def linked(self, name: str) -> list[Line]:
-        """A pool and all that are connected to it by waiting requests for several pools."""
+        """The pool `name` and all pools linked to it, directly or not. A waiting request links the pools it wants."""
         found = {name: self.lines[name]}
         unvisited = [name]
         while unvisited:
@@ -141,8 +145,8 @@ class Requests:
     def lane(self, request: Request) -> Line:
         """The pool whose settings decide a request's position in the queue.
 
-        It is the first by name of the request's pools with fair shares. If there is none, it is the first of all its
-        pools.
+        Of the request's pools that use fair sharing (`Pool.share`), it is the first by name. If none uses it, it is the
+        first by name of all the request's pools.
         """
         shared = [name for name in request.demand if self.pools[name].share]
         return self.lines[min(shared) if shared else main_pool(request)]
@@ -174,7 +178,7 @@ class Requests:
         return sorted(request_id for request_id in due if request_id in self.by_id)
 
     def next_deadline_ms(self, now_ms: Milliseconds) -> Milliseconds | None:
-        """The next time at which a wait or a run exceeds its limit, or a weight reaches the threshold."""
+        """The next time at which a request exceeds its wait or run limit, or its weight reaches the threshold."""
         heap = self._deadlines
         while heap:
             when_ms, request_id = heap[0]

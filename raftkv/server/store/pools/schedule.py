@@ -1,11 +1,11 @@
 """The scheduler of pools: decides which requests are granted, as a function of pools, requests, time and format.
 
-The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rules.py has them as a plain loop.
+Rules marked (T) apply from store format 2 (TEAMS_FORMAT) on. tests/properties/pool_rules.py has all as a plain loop.
 
-1. Requests take turns by weight, highest first, then by age. (T) Weights are not rounded to milli-points for that.
-2. (T) In a pool with `share`, they take turns by the weight of their class, then by their tenant's dominant share of
-   the pool divided by its weight, lowest first, then as in 1. Each grant changes the share at once. Grants that have
-   overtaken a tenant's first request do not count against that request.
+1. Requests are examined by weight, highest first, then by age. (T) Weights are not rounded to milli-points for that.
+2. (T) A pool with `share` orders them by the weight of their class, then by their tenant's share, lowest first, then as
+   in 1. The share is the largest fraction of any resource that the tenant holds, divided by the tenant's weight. Each
+   grant changes it at once. For a tenant's first request, the share omits the tenant's grants that overtook it.
 3. A request that is below the threshold, over a quota or larger than the pool is passed over and blocks no others.
    (T) If it only waits for its tenant's grants to end, the tenant's later requests for that resource of that pool are
    passed over, too.
@@ -14,17 +14,17 @@ The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rul
 5. A request that is not granted blocks its pools for those behind it, so that large requests do not starve. In a pool
    with machines it blocks only those that are large enough. The first one to block a pool or machine is its *head*.
    (T) With `share`, one that only waits for another pool blocks just the machine that it would get.
-6. With `backfill`, a request is granted behind a head if it must end before the head can start at the latest. That time
+6. With `backfill`, a request may overtake a head if its run limit ends it by the head's latest start time. That time
    follows from the run limits of the grants; (T) also of those just made. In a pool without machines it is also
    granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
-   resources. (T) With `share`, this second way is open without `backfill`, so that a wait for another pool idles no
-   more than the waiting request wants.
-7. (T) A head whose turn depends on shares *keeps its turn* once a decision leaves some of each resource that it wants
-   idle in a pool or machine that it blocks. From then on it comes before all shares of its class. Otherwise the
-   releases that it waits for would lower the shares of others, who would take the room back. The decision is repeated.
+   resources. (T) With `share`, this second case needs no `backfill`. So a request that waits for another pool keeps
+   only the amounts that it wants idle in this one.
+7. (T) A head that is ordered by shares gets `keeps_turn` once some of each resource that it wants stays idle in a pool
+   or machine that it blocks. It then comes first in its class whatever the shares, and the decision is repeated.
+   Otherwise each release would lower another tenant's share, and that tenant would take the freed resources back.
 
-A decision does not give each request its turn. It keeps the set of requests whose turn could still change the outcome,
-and ends when none of them can be granted. It skips the pools in which nothing has changed.
+A *decision* is one run of the scheduler. It examines only the requests that could still change the outcome, and ends
+when none of them can be granted. It skips the pools in which nothing has changed.
 """
 
 from dataclasses import replace
@@ -48,8 +48,10 @@ from raftkv.server.store.pools.requests import Requests
 from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
 
-BACKFILL_DEPTH = 16  # This value is part of the rules of apply. Changing it needs a new store format.
-_MILLI_POINT: Final = HOUR_MS // MILLI  # One milli-point of weight, in the unit of Line.place.
+# Rule 6 uses this limit. All members must make the same grants from the same log, so changing it needs a new store
+# format.
+BACKFILL_DEPTH = 16
+_MILLI_POINT: Final = HOUR_MS // MILLI  # This is 0.001 points of weight. `Line.place` multiplies weights by HOUR_MS.
 
 
 class Reason(NamedTuple):
@@ -68,7 +70,7 @@ class _Blocked:
         # Each head (the first request to block a machine) with the machines that it blocks. A pool without machines has
         # one head.
         self.heads: list[tuple[Request, Bits]] = []
-        self.kept: Bits = 0  # All machines that the heads block.
+        self.kept: Bits = 0  # All machines that are held back for the requests in `heads`.
         # The total that the blocked requests want. It is used only in a pool without machines.
         self.wanted: Amounts = {}
         self.counts: dict[str, int] = {}  # How many blocked requests want each resource.
@@ -80,11 +82,13 @@ def _lends(line: Line) -> bool:
 
 
 class Decision:
-    """One scheduling decision for a group of linked pools. It leaves the indexes as it found them.
+    """One run of the scheduler over pools that are linked by requests for several pools.
 
-    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that go ahead of the
-    fair-share order from now on (rule 7). `is_settled` is true if no later decision can grant anything or find a
-    keeper, unless something changes.
+    It leaves the indexes as it found them.
+
+    `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `keeps_turn`, which
+    moves them ahead of the fair-share order (rule 7). `is_settled` is true if the passing of time alone cannot lead to
+    a grant or to a new entry in `keepers`.
     """
 
     def __init__(
@@ -100,21 +104,23 @@ class Decision:
         self._explains = explains
         self._has_shares = self.has_teams and any(line.pool.share and line.ranked for line in lines)
         self._finds_all_heads = explains or self._has_shares
-        # A cache for `reason`: for each request number, whether the request only waits for room.
+        # A cache for `reason`, with one byte per request number. The byte is 1 if the request waits only for free
+        # resources, not because of its size, its weight or a quota.
         self._plain: bytes | None = None
         self._heads_of: dict[str, dict[int, Request]] = {}  # The cached results of `_first_heads`.
         self._blocked = {line.name: _Blocked() for line in lines}
         self._blocked_count = 0
         self._starts_ms: dict[str, Milliseconds] = {}
-        # For each tenant, the kinds (`_kind`) of its blocked requests. Only FIRST_FORMAT uses this; see `_take_turn`.
+        # For each tenant, the demands and options (`_kind`) of its blocked requests. Only the oldest store format
+        # (FIRST_FORMAT) uses this; see `_take_turn`.
         self._blocked_kinds: dict[str, set[Item]] = {}
         self._able = requests.able()
         self._open: Bits = 0  # The requests still to be examined, because they could change the outcome.
         for line in lines:
             self._open |= line.order.all & self._able
         self._open &= ~self._stopped()
-        # `_fitting` is a superset of the requests that fit. `_hopeful` is a superset of those that can still be
-        # granted.
+        # `_fitting` contains every request that fits into the free resources. `_hopeful` contains every request that
+        # this decision can still grant. Both sets may contain other requests too.
         self._fitting = self._hopeful = self._open
         self._run()
 
@@ -126,8 +132,9 @@ class Decision:
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
                 self._narrow()
-        # The decision is settled if the passing of time cannot lead to a grant. Time only makes backfill harder. But it
-        # can change the order, through rounding or because pools add weight at different rates.
+        # `is_settled` means that the passing of time alone cannot lead to a grant. Time never enables backfill, because
+        # a request that starts later also ends later. But time can reorder the queue, through the rounding of weights
+        # or because pools add weight at different rates.
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
@@ -138,7 +145,8 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
-        # Reads must report quotas and shares without this decision's grants, so they are recomputed.
+        # The loop above has undone this decision's grants. Recompute the quota state and the fair shares too, because
+        # reads must report them without those grants.
         if self._explains and self.granted:
             self._able = self.requests.able()
             self._stopped()
@@ -170,7 +178,10 @@ class Decision:
         return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
     def before(self, line: Line, turn: Item) -> Bits:
-        """The requests ranked by the pool `line` that sort before the key `turn`, if nothing is granted."""
+        """The requests that come before the sort key `turn`, if nothing is granted.
+
+        Only the requests whose queue position the pool `line` decides (`Line.ranked`) are included.
+        """
         primary, share, secondary, *age = turn
         grown = line.slope * self.now_ms
         if not self.has_teams:
@@ -212,16 +223,21 @@ class Decision:
     # Examining one request.
 
     def _take_turn(self, request: Request, number: int) -> bool:
-        """Grant a request, or let it block others. Returns whether `_narrow` should run next."""
+        """Grant a request, or hold back resources for it.
+
+        Returns whether the caller should now prune the requests that are still to be examined (`_narrow`).
+        """
         lines = [self.requests.lines[name] for name in request.demand]
         if self._blocked_kinds and self._over_quota(request) is not None:
-            # In FIRST_FORMAT, a request with the same demand and options as a blocked one (`_kind`) also blocks the
-            # pool, even if a grant has used up its tenant's quota since.
+            # A grant in this decision has used up the tenant's quota, so the request would normally be skipped. In the
+            # oldest store format (FIRST_FORMAT) it still blocks the pool if a blocked request of its tenant has the
+            # same demand and options (`_kind`).
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        # In FIRST_FORMAT, `_find_room` runs even for a request that cannot be granted. The call may compute and cache a
-        # blocked request's start time (`_start_ms`), which affects later grants.
+        # In the oldest store format (FIRST_FORMAT), `_find_room` must run even for a request that fits but cannot be
+        # granted. The call may cache a blocked request's start time (`_start_ms`). That time depends on when it is
+        # first computed, and it affects later grants.
         if (self._hopeful if self.has_teams else self._fitting) >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
@@ -230,8 +246,9 @@ class Decision:
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
         self._blocked_count += 1
-        # `_narrow` costs more than examining one request. If this request merely reduced the resources left for
-        # backfill, `_narrow` would rarely drop anything. It then runs at most for every eighth blocked request.
+        # `_narrow` prunes the requests that are still to be examined, but costs more than examining one. If blocking
+        # this request only reduced the resources left for backfill, it would rarely prune anything. In that case it
+        # runs for at most every eighth blocked request.
         return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
     def _fits(self, request: Request) -> bool:
@@ -283,8 +300,8 @@ class Decision:
     def _start_ms(self, head: Request) -> Milliseconds:
         """The latest time at which the blocked request `head` fits, if no other request is granted.
 
-        The time is computed once per decision, from the state at which the head was blocked. In FIRST_FORMAT it is
-        computed when a later request first needs it.
+        The time is computed once per decision, from the resources that were free when `head` was blocked. The oldest
+        store format (FIRST_FORMAT) uses those that are free when a later request first needs the time.
         """
         if head.id not in self._starts_ms:
             start_ms = self.now_ms
@@ -319,7 +336,8 @@ class Decision:
     def _block(self, request: Request, line: Line) -> bool:
         """Block a pool or its machines for a request.
 
-        Returns True if that only reduces what later requests may use, and leaves some of it.
+        Returns True if the effect on later requests is small: an earlier request already blocks the pool, and this one
+        only reduces the spare resources that they may use, without exhausting any.
         """
         wanted, blocked = request.demand[line.name], self._blocked[line.name]
         if line.pool.machines:
@@ -349,9 +367,9 @@ class Decision:
     # Skipping requests that cannot change the outcome.
 
     def _narrow(self) -> None:
-        """Drop from `_open` the requests that can neither be granted nor block anything new.
+        """Prune `_open`: drop the requests that cannot be granted and would hold back no further resources.
 
-        Neither can become possible again later in the decision.
+        No later step of this decision can change that for a dropped request.
         """
         hopeful = self._hopeful & self._open
         needed = 0
@@ -371,8 +389,9 @@ class Decision:
                 for resource, ladder in line.wants.items():
                     if hopeful & ladder.all and self._spare(line, resource) > 0:
                         needed |= mine & ladder.all
-            # In FIRST_FORMAT, a request that another pool stops must still be examined if that could compute and cache
-            # the start time of a blocked request in this pool (`_start_ms`).
+            # In the oldest store format (FIRST_FORMAT), examining a request can cache the start time of a blocked
+            # request in this pool (`_start_ms`), which affects later grants. Such a request must be examined even if
+            # another of its pools cannot grant it.
             asking = mine & self._fitting & self.requests.in_several & self.requests.by_run.all
             if not self.has_teams and line.pool.backfill and asking and hopeful & line.order.all:
                 for head, kept in blocked.heads:
@@ -400,7 +419,8 @@ class Decision:
     def _short(self, head: Request, among: Bits) -> Bits:
         """The requests in `among` whose run limit ends them before the blocked request `head` starts.
 
-        In FIRST_FORMAT this call must not compute and cache that start time. An uncached one counts as late enough.
+        In the oldest store format (FIRST_FORMAT), grants depend on when that start time is first computed, so this call
+        must not compute it. If it is not cached yet, all requests in `among` with a run limit are returned.
         """
         if not among & self.requests.by_run.all:
             return 0
@@ -410,7 +430,11 @@ class Decision:
     # Reasons.
 
     def reason(self, request: Request, *, with_figures: bool = True) -> Reason:
-        """Why a request waits. Without `with_figures`, the reason BEHIND omits the resource that is short."""
+        """Why a request waits.
+
+        Without `with_figures`, the reason BEHIND (the request waits behind another one) does not say which resource is
+        lacking, or how much of it.
+        """
         if request.id in self.granted:
             return Reason(FITS, {})
         number = self.requests.number_of[request.id]
@@ -437,7 +461,10 @@ class Decision:
         return Reason(HEAD, self._shortage(request))
 
     def _first_heads(self, name: str) -> dict[int, Request]:
-        """For each request number, the first request that blocks this pool, or a machine that the request could get."""
+        """For each waiting request of a pool, by number, the first blocked request that holds back what it needs.
+
+        That is the whole pool or, in a pool with machines, a machine that the waiting request could get.
+        """
         if name not in self._heads_of:
             line, found = self.requests.lines[name], self._heads_of.setdefault(name, {})
             rest = line.order.all
@@ -525,7 +552,9 @@ def choose_grants(
         requests.unsettled.update(requests.lines)
     granted: list[Request] = []
     undecided = set(requests.unsettled)
-    while undecided:  # The order does not matter, because pools that are not linked do not affect each other.
+    # The order does not matter: each decision covers all pools that are linked by requests for several pools, so the
+    # decisions do not affect each other.
+    while undecided:
         decision = Decision(requests, requests.linked(undecided.pop()), now_ms, store_format)
         names = [line.name for line in decision.lines]
         undecided.difference_update(names)

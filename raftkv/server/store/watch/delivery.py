@@ -43,7 +43,7 @@ class WatchHub:
 
     def __init__(self, limits: Limits, *, history_events_per_step: int = HISTORY_EVENTS_PER_STEP) -> None:
         self.waits = Waits()
-        self.stats = StoreStats()  # kept here because the hub outlives a store
+        self.stats = StoreStats()  # The store's counters live here, so that they survive when the store is replaced.
         self._limits = limits
         self._history_events_per_step = history_events_per_step
         self._mvcc: Mvcc | None = None
@@ -117,7 +117,8 @@ class WatchHub:
     def _add(self, mvcc: Mvcc, watched: WatchedRange, event: Event) -> None:
         limits = self._limits
         if len(watched.events) >= limits.watch_queue_events_max or watched.size_bytes >= limits.watch_queue_bytes_max:
-            # The queue is full. Watchers that have not received all of it read the rest, and this event, from history.
+            # The range's queue is full. Watchers that have not received all queued events become lagging: they read the
+            # remaining ones, and this event, from history.
             for watcher in watched.watchers:
                 if watcher.position is None:
                     if watcher.cursor == watched.next_cursor:
@@ -205,7 +206,7 @@ class WatchHub:
             self._cancel_with_error(watcher, error)
 
     def request_progress(self, sink: WatchSink, done: Callable[[Revision], None]) -> None:
-        """Call `done` with the revision as soon as all watches of the sink have received every event up to it."""
+        """Call `done` with the store's revision once all watches of `sink` (a connection) have caught up to it."""
         self._progress_requests.setdefault(sink, []).append(done)
         self._may_answer_progress = True
 
@@ -218,7 +219,7 @@ class WatchHub:
         return len(self.watchers)
 
     def count_of(self, key: bytes) -> int:
-        """The number of watches of clients that include the key."""
+        """The number of client watches whose range contains the key. The member's own watches are not counted."""
         found = self._index.match(key)
         return sum(watcher.user != MEMBER_USER for watched in found for watcher in watched.watchers)
 
@@ -240,8 +241,8 @@ class WatchHub:
             return False
         if self._ready or self.dirty:
             return True
-        # Only the first lagging watchers are checked. The others are not starved: `tick` also calls `step`, which moves
-        # blocked watchers to the end.
+        # Only the first few lagging watchers are checked. If their connections accept no events, the others still
+        # progress: `tick` calls `step` anyway, which moves the first watchers to the end.
         return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
 
     def step(self) -> None:
@@ -346,7 +347,7 @@ class WatchHub:
         self._lagging[watcher] = None
 
     def _catch_up(self, mvcc: Mvcc) -> None:
-        """Read a slice of history for the watcher that is furthest behind, and deliver it to all that need it."""
+        """Read some history for the watcher that is furthest behind. Other watchers that need it receive it too."""
         examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
         for watcher in examined:  # move them to the end, so that the others are next
             del self._lagging[watcher]

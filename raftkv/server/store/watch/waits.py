@@ -39,7 +39,7 @@ class Condition:
 
     def __init__(self, command: Sequence[Any], name: tuple[Any, ...]) -> None:
         self.command = command
-        self.name = name  # Equal conditions have equal names.
+        self.name = name  # The name is a tuple of the command's arguments, so equal conditions have equal names.
         _, self._until, self._all, self._keys, self._revision = command
         self.records: dict[bytes, bytes | None] = dict.fromkeys(self._keys)
         self.unmet: set[bytes] = set(self._keys)
@@ -67,7 +67,7 @@ class Condition:
         return not self.unmet if self._all else len(self.unmet) < len(self.records)
 
     def answer(self, revision: Revision) -> Answer:
-        """The records of its keys."""
+        """The answer to this condition's waits: the key-value of each of its keys, or None for a missing key."""
         kvs = [None if record is None else key_value(record) for record in map(self.records.__getitem__, self._keys)]
         return WaitAnswer((OK, revision, kvs))
 
@@ -80,7 +80,8 @@ class Wait:
     def __init__(self, condition: Condition, answer: Callable[[Answer], None], user: tuple[str | None, int]) -> None:
         self.condition = condition
         self.answer = answer
-        self.user = user  # the name, and the auth revision
+        # The user's name and auth revision, with which permissions are checked again before answering.
+        self.user = user
 
 
 class Waits:
@@ -91,7 +92,8 @@ class Waits:
         self._access: Access  # `attach` sets this together with the store.
         self._by_key: dict[bytes, dict[Condition, None]] = {}
         self._conditions: dict[tuple[Any, ...], Condition] = {}  # The conditions that have at least one wait, by name.
-        # A cache of the last condition that was already met when its wait began: the revision, its name and the answer.
+        # The last WAIT that was answered at once, as (revision, name of the condition, answer). An equal WAIT at the
+        # same revision reuses the answer.
         self._last_met: tuple[Revision, tuple[Any, ...], Answer] | None = None
         self.pending: dict[Wait, None] = {}
         self.by_user = Tally()
@@ -99,7 +101,8 @@ class Waits:
         # lazily.
         self._deadlines: list[tuple[Milliseconds, int, Wait]] = []
         self._added = 0
-        # The conditions that events of `_revision` have changed. More events of that revision may follow.
+        # The conditions with a key that changed in `_revision`. They are checked only after the last event of that
+        # revision.
         self._touched: dict[Condition, None] = {}
         self._revision: Revision = 0
 

@@ -1,8 +1,8 @@
 """Finds the watched ranges that contain a key, without checking every watcher.
 
 Watchers of the same range share a WatchedRange. A watched single key costs one look-up, and prefixes cost one look-up
-per length in use. All other ranges are in an interval tree. With ten thousand of these, an event costs some
-microseconds, and so does adding or removing a range.
+per distinct prefix length. All other ranges are in an interval tree. With ten thousand ranges in the tree, matching an
+event takes a few microseconds, and so does adding or removing a range.
 """
 
 from random import Random
@@ -21,8 +21,8 @@ _Range = tuple[bytes, bytes | None]
 class WatchedRange:
     """One range with its watchers, and the queue of events for the watchers that are not lagging.
 
-    A watcher's cursor counts the events of this range. `base` is the number of events already cleared from the queue,
-    and so the cursor of the first queued event.
+    The events of this range are numbered from 0, and a watcher's `cursor` is the number of the next one that it needs.
+    `base` is the number of the first event that is still in the queue.
     """
 
     __slots__ = ("base", "batches", "dirty", "end", "events", "live", "prev_wanted", "size_bytes", "start", "watchers")
@@ -37,7 +37,8 @@ class WatchedRange:
         self.base = 0
         self.size_bytes = 0
         self.dirty = False
-        self.batches: dict[tuple[int, int], list[Batch]] = {}  # shared by watchers with the same cursor and flags
+        # The batches already built from `events`, by watcher cursor and flags. Watchers with the same pair share them.
+        self.batches: dict[tuple[int, int], list[Batch]] = {}
 
     @property
     def next_cursor(self) -> int:
@@ -61,8 +62,8 @@ class WatchIndex:
         self._prefixes: dict[int, dict[bytes, WatchedRange]] = {}
         self._ranges: dict[_Range, WatchedRange] = {}
         self._tree: _Node | None = None  # The interval tree of the ranges in `_ranges`.
-        # The source of the tree's priorities, which clients cannot predict. The result of `match` does not depend on
-        # it.
+        # The interval tree stays balanced through random node priorities, which clients must not be able to predict.
+        # The result of `match` does not depend on them.
         self._random = Random()
 
     def get_or_create(self, start: bytes, end: bytes | None) -> WatchedRange:

@@ -43,9 +43,9 @@ class Event:
 class Batch:
     """Events that are delivered together.
 
-    `encoded`: the encoded form per protocol, so that watchers of one protocol can share it. `more`: further events of
-    the last revision follow. `live`: the events are new, not read from history. `revision`: that of the last event, or
-    of the store.
+    `encoded` caches the encoded batch for each client protocol, so that watchers can share it. `more` means that
+    further events of the last revision follow. `live` means that the events are new, not read from history. `revision`
+    is the revision of the last event, or the store's revision.
     """
 
     events: Sequence[Event]
@@ -84,8 +84,8 @@ class WatchSink(Protocol):
 class Watcher:
     """One watch.
 
-    A lagging watcher reads history at `position`. For a live one, `position` is None and `cursor` counts the events
-    received.
+    A watcher is either lagging or live (etcd: unsynced or synced). A lagging one reads history at `position`. For a
+    live one, `position` is None, and `cursor` is the number of its next event in the queue of its WatchedRange.
     """
 
     watched: WatchedRange
@@ -94,7 +94,9 @@ class Watcher:
     flags: int
     user: str | None = None
     auth_revision: int = 0
-    access_generation: int = 0  # Access.generation at the last successful permission check
+    # The value of Access.generation when the user's permission was last confirmed. A different value means that
+    # permissions may have changed.
+    access_generation: int = 0
     position: bytes | None = None
     cursor: int = 0
     first_revision: Revision = 0  # earlier events are not delivered
