@@ -35,7 +35,7 @@ class Standby:
         """Refuse requests with this reason from now on, and report it to systemd."""
         if reason != self._reason:
             self._reason = reason
-            # Without READY, `systemctl start` would not return, and the operator could not type the next command.
+            # `systemctl start` blocks until it gets READY=1. Without it, the operator's shell would hang.
             notify(f"READY=1\nSTATUS={' '.join(reason.split())}")
 
     async def __aenter__(self) -> "Standby":
@@ -60,8 +60,8 @@ class Standby:
             self._config.limits,
             tls=tls,
         )
-        # HTTP/2 is refused without a frame. A gRPC client treats any frame as a successful connection, and would then
-        # reconnect without backoff.
+        # An HTTP/2 connection is closed without sending anything. A gRPC client treats any HTTP/2 frame as a successful
+        # connection, and would then reconnect without backoff.
         port.factories[HTTP2] = lambda: Refusal(b"")
         return port
 

@@ -118,11 +118,11 @@ def _check_caught_up(state: "State", node_id: NodeId) -> None:
 
 
 def _check_quorum(state: "State", following: Configuration) -> None:
-    """The members that answer must be able to commit in the new configuration, and in the joint one before it.
+    """Refuse the change unless the responsive members form a quorum of `following` (of both halves, if it is joint).
 
-    A member in the probe state does not count: its connection broke, perhaps less than an election timeout ago. The
-    state of a member that has had no time to answer this leader is unknown. If the quorum depends on such a member, the
-    error is MembershipBusy instead of QuorumWouldBeLost.
+    A member in the probe state does not count as responsive even if it answered recently, because its connection may
+    have broken since. A new leader also probes the members that have had no time to answer it yet. If the quorum
+    depends on such a member, the error is MembershipBusy instead of QuorumWouldBeLost.
     """
     active = {peer: follower for peer, follower in state.progress.items() if state.is_active(follower)}
     present = {state.node_id} | {peer for peer, follower in active.items() if follower.state != PROBE}

@@ -25,12 +25,13 @@ class RaftConfig:
     tick_ms: Milliseconds = 25
     pre_vote: bool = True
     check_quorum: bool = True
-    # Followers start a pre-vote when the connection from the leader is reset, one heartbeat interval apart.
+    # If the connection from the leader is reset, followers start a pre-vote without waiting for the election timeout.
+    # They start one after another, one heartbeat interval apart.
     fast_failover: bool = True
     lease_reads: bool = False
     clock_ms: Callable[[], Milliseconds] | None = None  # A monotonic clock. Only lease reads use it.
     clock_drift_percent_max: int = 10  # The leader lease is shortened by this percentage.
-    snapshot_bytes_per_tick: int = 0  # The budget for all followers together. 0 means no limit.
+    snapshot_bytes_per_tick: int = 0  # The limit on snapshot traffic to all followers together. 0 means no limit.
     limits: Limits = field(default_factory=lambda: DEFAULT_LIMITS)
     name_of: Callable[[NodeId], str] = str  # Returns a member's name for error messages.
     trace: Callable[..., None] = no_trace

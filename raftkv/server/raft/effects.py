@@ -34,7 +34,8 @@ class SendSnapshotChunk:
     snapshot: SnapshotMeta
     offset: int
     size_max: int
-    term: Term = 0  # The term for the message. A chunk that is sent late must not carry a later term.
+    # The term in which the chunk was requested. The message must carry this term, even if it is sent in a later one.
+    term: Term = 0
 
 
 @dataclass(slots=True)
@@ -64,7 +65,8 @@ class RoleChange:
 class Effects:
     """The work that results from one batch of inputs. An empty list or None means that there is nothing to do."""
 
-    # The id of this batch's save, larger than all earlier ids. 0 means nothing to save or to send after a save.
+    # The id of this batch's save (its write to the journal), larger than all earlier ids. It is 0 if there is nothing
+    # to save and `send_after_save` is empty.
     save_id: int = 0
     send_now: list[Message] = field(default_factory=list)
     restored: SnapshotMeta | None = None  # This snapshot replaced the log. `entries` follow it.

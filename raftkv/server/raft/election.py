@@ -68,8 +68,9 @@ def _answer_older_term(state: State, message: Message) -> bool:
     source = message.source
     kind = type(message)
     if kind in FROM_LEADERS:
-        # This member's term may be ahead of a working leader's. With check-quorum, the others ignore its vote requests.
-        # So only this answer makes the leader step down, which lets the cluster agree on a term.
+        # This member's term may be higher than that of a working leader. With check-quorum, the other members ignore
+        # this member's vote requests, so they do not learn its term from them. Only this answer makes the leader step
+        # down, after which all members can agree on a term.
         state.trace("rejected a message of %(peer)s: its term is older than %(term)d", peer=source, term=state.term)
         state.answer(AppendEntriesResponse(state.term, state.node_id, source, 0, rejected=True))
     elif isinstance(message, RequestVote):
@@ -269,9 +270,10 @@ def _answer_early_pre_vote(state: State) -> None:
 
 
 def _turn_after_leader(state: State, leader: NodeId) -> int:
-    """The number of voters between the leader and this member in a ring of ids.
+    """This member's position in the order in which followers campaign after `leader` has failed; 0 is first.
 
-    Followers campaign in this order. The previous leader, whose log may lag, usually comes late in it.
+    The order starts at the next id above the leader's and wraps around. So the member that led before `leader`, whose
+    log may lag, usually comes late.
     """
 
     def distance(node_id: NodeId) -> tuple[bool, NodeId]:

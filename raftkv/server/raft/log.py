@@ -156,9 +156,9 @@ class RaftLog:
         self.start_index, self.start_term = index, term
 
     def restore(self, index: Index, term: Term) -> None:
-        """Replace everything up to `index` by a snapshot; the suffix stays if it follows on the snapshot (5.3).
+        """Replace the log up to `index` by a snapshot. Later entries stay only if the log matches the snapshot (5.3).
 
-        The journal starts again with the snapshot, so a kept suffix is handed to it once more.
+        Saving a snapshot clears the journal (the WAL), so the entries that stay are handed to the journal again.
         """
         assert index > self.start_index, "a snapshot never takes the log back (5.3)"
         kept = self._entries[index - self.start_index :] if self.matches(index, term) else []
@@ -189,7 +189,7 @@ class RaftLog:
         self._saves.append(PendingSave(save_id, self.journaled_index, term, vote))
 
     def save_finished(self, save_id: int) -> PendingSave | None:
-        """The journal reports a save; the saves before it are durable too.
+        """Record that the save `save_id` is durable, and with it all earlier saves.
 
         Returns the last of the finished saves, or None if none was pending.
         """

@@ -135,7 +135,9 @@ class AppendEntriesResponse:
     rejected: bool = False
     hint_index: Index = 0
     hint_term: Term = 0
-    promise_ms: int = 0  # The sender votes for no other member for this long (6.4.1). 0 is no promise.
+    # The sender promises not to vote for another member for this long, which leader leases rely on (6.4.1). 0 means no
+    # promise.
+    promise_ms: int = 0
 
 
 @dataclass(slots=True)

@@ -94,7 +94,9 @@ class Raft(State):
             election.tick(self)
 
     def propose(self, kind: int, data: bytes) -> tuple[Index, Term]:
-        """Append an entry; it is committed if the index comes back in `committed` with this term.
+        """Append an entry and return its index and term.
+
+        The proposal has succeeded once `Effects.committed` contains an entry with this index and this term.
 
         Raises NotLeader (also while leadership is being transferred), and InvalidRequest for a configuration while an
         earlier one is not committed, or before this leader has committed anything (4.1).
@@ -150,7 +152,7 @@ class Raft(State):
             election.on_own_vote_saved(self)
 
     def on_peer_connected(self) -> None:
-        """A peer can be reached. If the cluster never had a leader, it gets one soon."""
+        """A peer has connected. If the cluster has never had a leader, this speeds up the first election."""
         election.on_peer_connected(self)
 
     def on_peer_reset(self, peer: NodeId) -> None:
@@ -179,11 +181,11 @@ class Raft(State):
         snapshot.compact(self, index)
 
     def offer_snapshot(self, meta: SnapshotMeta) -> None:
-        """Chunks of this snapshot can be read from now on."""
+        """The caller has a snapshot ready. The core may now ask it to send chunks of that snapshot to followers."""
         snapshot.offer(self, meta)
 
     def withdraw_snapshot(self) -> None:
-        """No snapshot can be read any more, or the one that was asked for could not be made."""
+        """The caller has dropped the offered snapshot, or has failed to make the one that the core asked for."""
         snapshot.withdraw(self)
 
     def on_chunk_stored(self, message: InstallSnapshot, next_offset: int) -> None:
@@ -198,12 +200,15 @@ class Raft(State):
         snapshot.on_installed(self, meta, ok)
 
     def announce_digest(self, index: Index, digest: int) -> None:
-        """As leader: announce with each heartbeat of this term that a quorum has this digest at `index`."""
+        """Announce in each further heartbeat of this term that a quorum has this store digest (checksum) at `index`."""
         assert self.is_leader, "only a leader knows of a quorum"
         self.digest_agreed = (index, digest)
 
     def report_digest(self, index: Index, digest: int) -> None:
-        """Report this member's digest at `index` with the next heartbeat response, once (0: nothing to report)."""
+        """Send the digest (checksum) of this member's store at `index` once, with the next heartbeat response.
+
+        An `index` of 0 means that there is nothing to report.
+        """
         self.digest_report = (index, digest)
 
     def report_unhealthy(self, unhealthy: bool) -> None:
@@ -215,7 +220,7 @@ class Raft(State):
 
     @property
     def wants_digest(self) -> bool:
-        """Whether no digest report is waiting to be sent."""
+        """Whether the caller should call `report_digest`, because no report is waiting to be sent."""
         return self.digest_report[0] == 0
 
     # Outputs.
@@ -279,7 +284,7 @@ class Raft(State):
 
     @property
     def election_timeout_ms(self) -> Milliseconds:
-        """The minimum election timeout, which covers several round trips between the members."""
+        """The minimum election timeout. It is long enough for several round trips between the members."""
         return self.config.election_timeout_ticks * self.config.tick_ms
 
     @property
@@ -288,7 +293,7 @@ class Raft(State):
 
     @property
     def transfer_target(self) -> NodeId | None:
-        """The next leader, while a transfer runs."""
+        """The target of the running leadership transfer, or None if there is no transfer."""
         return None if self.transfer is None else self.transfer.target
 
     @property

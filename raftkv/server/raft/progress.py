@@ -102,7 +102,7 @@ class Progress:
         self.state: str = PROBE
         self.inflight = Inflight()
         self.commit_sent: Index = 0
-        # An append is due even without entries, as a probe or to deliver an overdue commit index.
+        # True if an AppendEntries must be sent even without entries, as a probe or to deliver the commit index.
         self.append_due = True
         self.probe_tick: int | None = None  # The tick at which the unanswered probe was sent.
         # The tick of the last answer in this term. A new follower counts as active for one election timeout.
@@ -115,8 +115,8 @@ class Progress:
         self.transfer: SnapshotTransfer | None = None
         # The transfer that was paused when the follower stopped answering. It may be resumed.
         self.paused_transfer: SnapshotTransfer | None = None
-        # After installing a snapshot, the follower needs the log up to this index, which holds back compaction. 0 means
-        # that it needs nothing.
+        # A follower that has installed a snapshot must then catch up to this index. Until it has, the leader does not
+        # compact the entries that it lacks. 0 means that the follower is not catching up.
         self.catch_up_index: Index = 0
 
     def become_probe(self, next_index: Index) -> None:
@@ -139,7 +139,10 @@ class Progress:
         self.probe_tick = None
 
     def become_snapshot(self) -> None:
-        """The follower's next entry is compacted. A transfer begins as soon as a snapshot is offered."""
+        """Enter the snapshot state, because the entry that the follower needs next is compacted.
+
+        The transfer begins as soon as the caller provides a snapshot.
+        """
         self.state = SNAPSHOT
         self.catch_up_index = 0
         self.inflight.clear()
@@ -165,7 +168,10 @@ class Progress:
         return self.state == PROBE and self.match_index == 0
 
     def is_stale_rejection(self, previous_index: Index) -> bool:
-        """Whether a duplicated or reordered rejection answers a message from before the last change of state."""
+        """Whether a rejection is outdated, because it answers a message that the follower's progress has superseded.
+
+        This happens when messages are duplicated or reordered.
+        """
         if self.state == REPLICATE:
             return previous_index <= self.match_index
         return self.state == SNAPSHOT or previous_index != self.next_index - 1

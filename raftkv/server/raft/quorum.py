@@ -16,7 +16,7 @@ VOTE_WON: Final = "won"
 VOTE_LOST: Final = "lost"
 
 UNBOUNDED: Final = (1 << 63) - 1
-"""The value for an empty set of voters, so that it never holds back the other half of a joint configuration."""
+"""The result of `majority_value` for an empty set of voters. It is so large that `min` picks the other set's result."""
 
 
 def majority_value(voters: Collection[NodeId], acked: Mapping[NodeId, int]) -> int:

@@ -4,8 +4,8 @@ A round is one broadcast of heartbeats. If a quorum answers, this member still l
 index of that moment is safe to read at. Reads that arrive during a round share the next one. An old answer never
 confirms a new read, because round numbers only grow and answers from older terms are dropped earlier.
 
-A lease is measured from when a round was sent. Appends are not used for this, because an acknowledgement may answer an
-earlier copy of the same entries.
+A leader lease is measured from the time at which a round was sent. AppendEntries does not extend the lease, because its
+acknowledgement may answer an earlier copy of the same entries, so the send time is uncertain.
 """
 
 from collections import deque
@@ -28,7 +28,10 @@ SEND_TIMES_KEPT_MAX: Final = 256
 
 
 class ReadRounds:
-    """Reads that wait for confirmation. Contexts are chosen by the caller, round numbers by the core."""
+    """The reads that wait for a quorum to confirm the leadership.
+
+    The caller gives each read an id, called its context. The core numbers the heartbeat rounds that confirm the reads.
+    """
 
     __slots__ = ("_barred_term", "asked", "in_flight", "last_round", "lease_until_ms", "sent_at", "unasked", "waiting")
 
@@ -37,8 +40,9 @@ class ReadRounds:
         self.waiting: list[Reader] = []  # Reads that wait for the next round.
         # Each unconfirmed round: its number, the commit index at its start, and its reads.
         self.in_flight: deque[tuple[int, Index, list[Reader]]] = deque()
-        self.unasked: list[int] = []  # On a follower: the contexts that wait for the next ReadIndex message.
-        # On a follower: maps the context of each sent ReadIndex to its tick and to the contexts that share it.
+        self.unasked: list[int] = []  # On a follower: the contexts (ids) of reads that await the next ReadIndex.
+        # On a follower: the unanswered ReadIndex messages. The key is the message's context (its id). The value is the
+        # tick at which it was sent, and the contexts of all reads that wait for its answer.
         self.asked: dict[int, tuple[int, list[int]]] = {}
         self.sent_at: deque[tuple[int, Milliseconds]] = deque(maxlen=SEND_TIMES_KEPT_MAX)
         self.lease_until_ms: Milliseconds = 0
@@ -98,7 +102,7 @@ def _serve(state: "State", reader: Reader) -> None:
 
 
 def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
-    """Handle the leader's answer to a ReadIndex. It counts once, and only if the request went to the current leader."""
+    """Handle the leader's answer to a ReadIndex. Duplicates and answers from previous leaders are ignored."""
     _, contexts = state.reads.asked.pop(message.context, (0, ()))
     state.has_effects = True
     if message.index > 0:
@@ -120,12 +124,12 @@ def flush(state: "State") -> None:
     elif reads.unasked:
         contexts, reads.unasked = reads.unasked, []
         reads.asked[contexts[0]] = (state.ticks, contexts)
-        # The request reveals this member's term, which must be durable first, as for any answer.
+        # The request carries this member's term, so it must wait until that term is durable. `answer` ensures this.
         state.answer(ReadIndex(state.term, state.node_id, state.leader, contexts[0]))
 
 
 def start_round(state: "State", peers: Iterable[NodeId], digest: tuple[Index, int] = (0, 0)) -> None:
-    """Broadcast a heartbeat that carries `digest` and serves as the read round for all waiting reads.
+    """Broadcast a heartbeat whose answers will confirm all waiting reads. It also carries the store's `digest`.
 
     A leader knows the commit index only after it has committed an entry of its own term (6.4). Until then, the reads
     keep waiting.
@@ -144,7 +148,7 @@ def start_round(state: "State", peers: Iterable[NodeId], digest: tuple[Index, in
         progress.commit_sent = max(progress.commit_sent, commit_index)
         state.send(Heartbeat(state.term, state.node_id, peer, commit_index, reads.last_round, *digest))
     if reads.in_flight and len(state.configuration.voters) == 1:
-        _confirm(state)  # A single voter may need no answer from another member.
+        _confirm(state)  # If this leader is the only voter, it confirms the round without any answer.
 
 
 def on_round_answered(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
@@ -226,7 +230,8 @@ def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse
     worth_ms = message.promise_ms * (100 - state.config.clock_drift_percent_max) // 100
     progress.lease_until_ms = max(progress.lease_until_ms, sent_ms + worth_ms)
     ends = {peer: other.lease_until_ms for peer, other in state.progress.items()}
-    # The leader's own value is the latest promise of any follower. So a single voter gets a lease from a learner.
+    # The lease lasts as long as a quorum's promises do. The leader counts itself with the follower's promise that ends
+    # last. So even a leader that is the only voter can get a lease, from a learner's promise.
     ends[state.node_id] = max(ends.values())
     reads.lease_until_ms = joint_value(state.configuration, ends)
     assert reads.lease_until_ms < UNBOUNDED, "a lease rests on another member's promise (6.4.1)"

@@ -211,7 +211,7 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
         state.effects.digests.append(PeerDigest(message.source, message.digest_index, message.digest, agreed=False))
         state.has_effects = True
     if progress.state != REPLICATE:
-        state.has_effects = True  # The follower may have been inactive until now, and then nothing was sent to it.
+        state.has_effects = True  # Sending may have paused while the follower was inactive, so trigger a flush.
         return
     if progress.match_index >= state.log.last_index:
         return
@@ -239,9 +239,9 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
     log = state.log
     previous_index, entries = message.previous_index, message.entries
     if previous_index < state.commit_index:
-        # Committed entries agree in all logs (3.6.3), so only later entries can be new. The follower acknowledges only
-        # the entries that it has compared. A leader with a diverged log then goes on to send the entries that reveal
-        # the divergence.
+        # Committed entries are equal in all logs (3.6.3), so only later entries can be new. Still, the follower
+        # acknowledges only the entries that it has compared, not its whole committed log. If the leader's log has
+        # diverged, the leader thus keeps sending, and `_check_committed` finds the entry that differs.
         committed = entries[: state.commit_index - previous_index]
         _check_committed(state, message.source, previous_index, message.previous_term)
         if committed:
@@ -339,7 +339,7 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     """Adopt the leader's commit index and answer. The answer waits for the disk only if the term is not durable yet."""
     state.follow(message.source)
     if message.commit_index > state.log.last_index:
-        # A leader names no commit index beyond what this member has acknowledged (3.5).
+        # A heartbeat's commit index never exceeds what this member has acknowledged (3.5), so entries were lost here.
         raise Corruption(
             f"this member had acknowledged entry {message.commit_index}, but its log ends at {state.log.last_index}."
             f" Its data is an older copy, or its disk has lost writes: {REPLACE_MEMBER}"

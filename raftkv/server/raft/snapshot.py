@@ -28,7 +28,11 @@ REWINDS_PER_TICK_MAX: Final = 4
 
 
 def compact(state: "State", index: Index) -> None:
-    """Drop the log up to `index`, but only durable, delivered entries that no snapshot receiver needs (5.1)."""
+    """Drop the log up to `index` (5.1).
+
+    An entry stays if it is not durable, was not yet passed to the caller to apply, or is needed by a follower that is
+    catching up from a snapshot.
+    """
     index = min(index, state.delivered_index, state.log.durable_index)
     needed_after = _needed_after(state)
     if index > needed_after:
@@ -46,9 +50,9 @@ def compact(state: "State", index: Index) -> None:
 
 
 def _needed_after(state: "State") -> Index:
-    """The index after which entries are needed by followers that are receiving or just installed a snapshot.
+    """The highest index that can be compacted without dropping entries that a snapshot's receiver needs next.
 
-    It is the last index of the log if there is no such follower.
+    It is the last index of the log if no follower is receiving a snapshot or catching up after one.
     """
     after = state.log.last_index
     if state.offered_snapshot is not None and is_in_use(state):
@@ -60,7 +64,7 @@ def _needed_after(state: "State") -> Index:
 
 
 def is_in_use(state: "State") -> bool:
-    """Whether the offered snapshot is being sent to a follower, or was when the follower stopped answering."""
+    """Whether a transfer of the offered snapshot to any follower is running or paused."""
     return any(
         progress.transfer is not None or progress.paused_transfer is not None for progress in state.progress.values()
     )
@@ -118,7 +122,10 @@ def _want_snapshot(state: "State") -> None:
 
 
 def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Request chunks within the in-flight limit and this tick's byte budget. An empty snapshot takes one chunk."""
+    """Ask the caller to send chunks, within the in-flight limit and this tick's byte budget.
+
+    An empty snapshot is sent as one chunk.
+    """
     chunk_bytes = state.limits.snapshot_chunk_bytes
     is_bounded = state.config.snapshot_bytes_per_tick > 0
     end = min(
@@ -136,9 +143,10 @@ def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransf
 
 
 def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Request the unacknowledged chunks again.
+    """Ask the caller to send the unacknowledged chunks again.
 
-    If all are acknowledged, the last chunk is requested again, because only `installed` ends the transfer.
+    If all are acknowledged, the last chunk is sent again to prompt an answer. Only an answer with `installed` set ends
+    the transfer.
     """
     last_chunk_offset = max(0, transfer.snapshot.size_bytes - 1)
     transfer.requested_offset = min(transfer.acked_offset, last_chunk_offset)
@@ -185,10 +193,13 @@ def on_install_snapshot_response(state: "State", message: InstallSnapshotRespons
 
 
 def _on_store_lost(state: "State", progress: Progress, index_min: Index) -> None:
-    """A follower has its log, but no store. It asks with each heartbeat until it has a snapshot."""
+    """Handle a snapshot request from a follower that has lost its store (state machine) but still has its log.
+
+    The follower repeats the request after each heartbeat until it has a snapshot.
+    """
     offered = state.offered_snapshot
     if offered is not None and offered.index < index_min:
-        _want_snapshot(state)  # The follower's log begins after the offered snapshot.
+        _want_snapshot(state)  # The offered snapshot is too old: it ends before the follower's log begins.
     elif progress.state != SNAPSHOT:
         progress.become_snapshot()
         _start_transfer(state, progress)
@@ -246,7 +257,7 @@ def _forget_if_old(state: "State", progress: Progress, transfer: SnapshotTransfe
 
 
 def _resume_ticks(state: "State") -> int:
-    """How long state is kept for a follower that does not answer."""
+    """For how many ticks the leader keeps a paused transfer, or catch-up entries, for an unresponsive follower."""
     return state.limits.snapshot_resume_ms_max // state.config.tick_ms
 
 
@@ -254,7 +265,7 @@ def _resume_ticks(state: "State") -> int:
 
 
 def ask(state: "State") -> None:
-    """Ask the leader for a snapshot to replace the lost store. It must reach at least the start of the local log."""
+    """Ask the leader for a snapshot to replace the lost store. Its index must be at least the log's start index."""
     assert state.lacks_store, "a member with a store is sent what it lacks without asking"
     answer = InstallSnapshotResponse(state.term, state.node_id, state.leader, NO_SNAPSHOT, state.log.start_index)
     state.answer(answer)
@@ -277,7 +288,7 @@ def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
 
 
 def on_chunk_stored(state: "State", message: InstallSnapshot, next_offset: int) -> None:
-    """The caller stored a chunk, or dropped one that does not fit: tell the leader what comes next."""
+    """The caller stored a chunk, or dropped it because of a wrong offset. Tell the leader which offset is next."""
     if state.leader == message.source and not state.is_leader:
         state.answer(
             InstallSnapshotResponse(
@@ -291,10 +302,11 @@ def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
     if ok and state.lacks_store:
         _adopt_store(state, meta)
     elif ok:
-        # During the installation, another leader may have sent the entries that the snapshot covers. The cases:
-        # - The commit index is below the snapshot's index. The snapshot replaces the log.
-        # - The entries are committed, but not all were delivered. The state machine must not get the rest.
-        # - The entries were delivered. The caller dropped them, because it applies nothing during an installation.
+        # During the installation, another leader may have sent the entries that the snapshot covers. There are three
+        # cases.
+        # - Not all of them are committed here. The snapshot then replaces the log.
+        # - They are committed, but not all were passed to the caller to apply. The rest must be skipped.
+        # - All were passed to the caller. It dropped them, because it applies nothing during an installation.
         if meta.index > state.commit_index:
             _restore(state, meta)
         state.delivered_index = max(state.delivered_index, meta.index)
@@ -307,7 +319,10 @@ def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
 
 
 def _adopt_store(state: "State", meta: SnapshotMeta) -> None:
-    """Replace the lost store. A log that has the snapshot's last entry is kept and applied from that entry on."""
+    """Continue from an installed snapshot that has replaced this member's lost store.
+
+    If the log has the snapshot's last entry, the log is kept, and applying resumes after that entry.
+    """
     state.lacks_store = False
     if not state.log.matches(meta.index, meta.term):
         _restore(state, meta)

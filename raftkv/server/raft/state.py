@@ -1,8 +1,8 @@
 """The state of one member: role, term, vote, leader, timers in ticks, and the transitions between roles (figure 3.3).
 
-One `State` is shared by the files that hold the rules (election, replication, snapshot, membership, transfer, reads);
-they are functions on it. The transitions `become_*` change role and term and clear what belonged to the old one; they
-never send. What is to be sent goes through `send` and `answer`, which know the order of sending and saving.
+The Raft rules (election, replication, snapshot, membership, transfer, reads) are functions in other files that share
+one `State`. The `become_*` methods change role and term and clear the state of the old role; they never send. Messages
+go through `send` (at once) or `answer` (once the state that they depend on is durable).
 """
 
 from typing import Callable, Final
@@ -113,14 +113,14 @@ class State:
         self.is_leader = False
         self.leader: NodeId = NO_NODE
         self._leader_seen: tuple[Term, NodeId] = (0, NO_NODE)
-        # Leases need the promise not to vote to survive a restart (6.4.1). So a restarted member behaves as if it had
-        # just had contact with a leader.
+        # Leader leases rely on a follower's promise not to vote soon after contact with the leader (6.4.1). That
+        # promise must survive a restart, so a restarted member behaves as if it had just had such contact.
         self.contact_tick = 0 if self.promise_ms else NEVER
         self.received_tick: dict[NodeId, int] = {}
         # True if a new or reset connection has shortened the running election timeout.
         self.is_timeout_shortened = False
-        # The last pre-vote request that was ignored because of contact with a leader, and its tick. If the leader has
-        # failed, the candidate may only have noticed it earlier than this member.
+        # The last pre-vote request that was ignored because of contact with a leader, and its tick. The candidate may
+        # just have noticed the leader's failure first. So the request is answered if this member notices it soon after.
         self.early_pre_vote: tuple[RequestVote, int] | None = None
         self._reset_election_timer()
         if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
@@ -135,13 +135,14 @@ class State:
         self.reads = ReadRounds()
         self.offered_snapshot: SnapshotMeta | None = None
         self.snapshot_wanted = False
-        # The core only relays digests of the store. A leader announces `digest_agreed` with its heartbeats. A follower
-        # sends `digest_report` once.
+        # A digest is a checksum of the store. The core only relays digests (see replica/digests.py). A leader announces
+        # `digest_agreed` with its heartbeats. A follower sends `digest_report` once.
         self.digest_agreed = self.digest_report = NO_DIGEST
         self.unhealthy = False
         self.is_stopping = False
         self.stopping: set[NodeId] = set()  # The other members that have announced their shutdown.
-        # The snapshot bytes that may be sent until the next tick. It is negative if a chunk exceeded the remainder.
+        # The number of snapshot bytes that may still be sent in this tick. It is negative if the last chunk overdrew
+        # it.
         self.snapshot_budget_bytes = 0
 
     def _restart_from(self, saved: SavedState) -> None:
@@ -155,22 +156,24 @@ class State:
         self.term: Term = self.durable_term
         self.vote: NodeId = self.durable_vote
         if self.term < self.log.last_term:
-            # A received snapshot became durable before the hard state did. No vote can have been sent in that term
-            # (3.8).
+            # The member stopped after saving a received snapshot, but before saving the snapshot's term. It cannot have
+            # voted in that term, because a vote is sent only after its term is saved (3.8).
             self.term, self.vote = self.log.last_term, NO_NODE
             self.has_effects = True
         # The saved commit index is only a hint (3.8). It may point past the end of a log whose last write was torn.
         self.commit_index: Index = max(saved.applied_index, min(saved.hard_state.commit, self.log.last_index))
-        # `lacks_before` is set if the log was damaged. This member may then lack entries that it acknowledged, so its
-        # vote could elect a leader without them (3.6.1). Recovery has moved it to a term in which it never took part.
-        # It votes for nobody until it has an entry of that term or a later one. The leader of such a term was elected
-        # without this member's vote, so it holds every committed entry (3.6.3). Its first entry follows all of them,
-        # and this log matches the leader's up to that entry (3.5). Acknowledgements need no special rule, because a
-        # leader counts only those for entries of its own term.
+        # `lacks_before` is a term, and is nonzero only if the log was damaged. This member may then lack entries that
+        # it acknowledged, so its vote could elect a leader without them (3.6.1). Recovery has therefore moved it to the
+        # term `lacks_before`, in which it never took part. It votes for nobody until it has an entry of that term or a
+        # later one.
+        # Voting is safe again from then on. The leader of such a term was elected without this member's vote, so it
+        # holds every committed entry (3.6.3). The entries of its own term come after all of those. So a log with one of
+        # its entries has all of those too (3.5). Acknowledgements need no special rule, because a leader counts only
+        # those for entries of its own term.
         self.lacks_before: Term = saved.lacks_before if self.log.last_term < saved.lacks_before else 0
         assert self.term >= self.lacks_before, "a damaged member has left the terms that it took part in (3.4)"
-        # Losing the store leaves the term, the vote and the log intact. So this member still votes and counts for
-        # commits. It delivers no committed entries until a snapshot is installed.
+        # Losing the store (the state machine) leaves the term, the vote and the log intact. So this member still votes
+        # and counts for commits. It passes no committed entries to the caller until a snapshot is installed.
         self.lacks_store = saved.lacks_store
         self.delivered_index: Index = self.commit_index if saved.lacks_store else saved.applied_index
         if self.delivered_index < self.commit_index:
@@ -184,12 +187,14 @@ class State:
 
     @property
     def shown_role(self) -> str:
-        """The role as RoleChange and status show it."""
+        """The role to report in RoleChange and in the status. A follower that is not a voter is shown as a learner."""
         return LEARNER if self.role == FOLLOWER and not self.is_voter(self.node_id) else self.role
 
     @property
     def promise_ms(self) -> int:
-        """How long after contact with a leader this member votes for no other one (6.4.1); 0 promises nothing.
+        """For how long after contact with a leader this member promises not to vote for another member (6.4.1).
+
+        Leader leases rely on this promise. 0 means that the member makes no promise.
 
         The promise is one tick shorter than the timeout, because the first tick may come right after the contact.
         """
@@ -209,7 +214,8 @@ class State:
         if self.lacks_before:
             return False
         if self.lacks_store and self.timeouts_waited < TIMEOUTS_WITHOUT_STORE:
-            # A leader without a store can only bring the followers up to date and transfer leadership to one of them.
+            # A member that has lost its store lets the others campaign first. As leader, it could only bring the
+            # followers up to date and then transfer leadership to one of them.
             return False
         possible = self.history.possible(self.commit_index)
         return any(self.node_id in known.voters | known.voters_outgoing for known in possible)
@@ -342,7 +348,7 @@ class State:
         self.election_timeout = self.draw_ticks(timeout, 2 * timeout - 1)
         self.is_timeout_shortened = False
 
-    # What is committed, and what is to be sent.
+    # Committing entries and sending messages.
 
     def commit_to(self, index: Index) -> None:
         """Move the commit index forward; a smaller one is ignored."""

@@ -65,7 +65,7 @@ def _check_target(state: "State", target: NodeId) -> None:
 
 
 def _check_lag(state: "State", progress: Progress) -> None:
-    """A target that is far behind would block all writes until the transfer times out."""
+    """Refuse a target that is far behind, because it would block all writes until the transfer times out."""
     name = state.config.name_of(progress.node_id)
     if progress.state == SNAPSHOT:
         raise TransferRefused(f"member {name} is so far behind that it is being sent a snapshot")
@@ -101,7 +101,8 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
         raise TransferRefused("every reachable voter was already tried, or cannot lead either")
     enough = state.log.last_index - state.limits.transfer_lag_entries_max
     healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
-    # A follower is probed after its connection broke. So is every follower of a new leader, until its first answer.
+    # Prefer followers that are not in the probe state, which can mean a broken connection. A new leader also probes
+    # every follower until its first answer.
     connected = [progress for progress in healthy if progress.state != PROBE]
     ranks = {
         progress.node_id: (progress.match_index, progress.answered_tick)

@@ -1,4 +1,4 @@
-"""Limits on the requests in progress on a member, and on how far RESERVED writes may exceed the quota.
+"""Limits on a member's requests in progress, and on RESERVED writes (those that may exceed the storage quota).
 
 The counts include the requests that have just arrived, so a limit is never exceeded. A batch of requests is refused
 whole. A client that sends more than the limit at once still succeeds, because it retries each request after its own
@@ -13,7 +13,7 @@ from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
-"""Headroom for RESERVED writes, such as the result of a job, or the key of a lock.
+"""Headroom for writes that must succeed even at the quota (RESERVED), such as a job's result or a lock's key.
 
 They may exceed the quota of the store or of a role by this percentage. The same percentage of `leases_max` is also
 kept free for them.

@@ -6,7 +6,7 @@ heartbeat responses. The leader, whose own digest counts too, announces the newe
 digest. A member with another digest there, possibly the leader, has diverged and must stop.
 
 Members are rarely at the same index. So each reports, among the indexes since its last report, the one with the most
-trailing zero bits. Under load the reports meet at multiples of a power of two, and when idle at the last index.
+trailing zero bits. Members then tend to pick the same multiple of a power of two, or the last index when idle.
 """
 
 from dataclasses import dataclass
@@ -100,10 +100,10 @@ class Digests:
                 return index, digest
         return last_index, self._ring[last_index % self._kept_max]
 
-    # Other members.
+    # Digests received from other members.
 
     def on_peer_digest(self, reported: PeerDigest) -> None:
-        """A follower's report, or the leader's announcement (`agreed`)."""
+        """Record a digest that a follower has reported, or that the leader has announced as the quorum's (`agreed`)."""
         if reported.agreed:
             self._set_claim(reported.index, reported.digest)
             return
@@ -120,7 +120,10 @@ class Digests:
             self.mismatches[reported.source] = Mismatch(reported.index, reported.digest, own)
 
     def _set_claim(self, index: Index, digest: int) -> None:
-        """Remember a quorum's digest, unless one is waiting. A slow member would never reach an ever newer index."""
+        """Remember the digest that a quorum has at `index`, unless an earlier one still waits to be compared.
+
+        If each announcement replaced the previous one, a slow member might never reach the index to compare at.
+        """
         if index > self.agreed_index and self._claim is None:
             self._claim = (index, digest)
 

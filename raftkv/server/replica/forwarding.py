@@ -21,7 +21,7 @@ class Forwarder(Protocol):
     """Sends payloads to other members. They may be lost."""
 
     def forward(self, request_id: int, target: NodeId, payload: bytes) -> bool:
-        """Send a request. False: it was not sent."""
+        """Send a request. Returns False if it was not sent."""
 
     def answer(self, request_id: int, target: NodeId, payload: bytes) -> None: ...
 
@@ -61,7 +61,7 @@ class Forwarding:
 
     @property
     def has_requests(self) -> bool:
-        """Whether a forwarded request is pending. This member's own REPORT queries do not count."""
+        """Whether a forwarded client request is pending. Queries between members (REPORT) do not count."""
         return any(sent.group.commands[0][0] != REPORT for sent in self._waiting.values())
 
     def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
@@ -172,7 +172,8 @@ class _ForwardingSink:
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         first = answers[0]
-        # If all requests got the same error, it is sent only once. Older members retry only after this form of answer.
+        # If all requests got the same error, it is sent once instead of as a list. Members of older versions retry only
+        # when they get it in this form.
         is_refused = first[0] == FAILED and all(answer is first for answer in answers)
         payload = [FAILED, first] if is_refused else [OK, list(answers)]
         self._forwarder.answer(self._request_id, self._source, msgpack.packb(payload))

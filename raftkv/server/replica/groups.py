@@ -13,10 +13,10 @@ from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, fa
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import KEEP_ALIVE
 
-# An entry is applied in one step. This many commands block the event loop for about 10 ms.
+# The most writes in one batch. A batch is applied in one step, and this many block the event loop for about 10 ms.
 BATCH_COMMANDS_MAX: Final = 2048
 LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. They are not written to the log.
-NEVER_MS: Final = 1 << 62  # the deadline of a group without one
+NEVER_MS: Final = 1 << 62  # The deadline of requests that never time out.
 
 
 class ResponseSink(Protocol):
@@ -34,7 +34,10 @@ class ResponseSink(Protocol):
         ...
 
     def on_answers(self, group: "Group", answers: Sequence[Answer]) -> None:
-        """One answer per command, in order. A group of reads may be answered in parts, each with a group of its own."""
+        """Receive one answer per command, in order.
+
+        A batch of reads may be answered in several calls. `group` then holds only the commands that this call answers.
+        """
         ...
 
 
@@ -57,7 +60,7 @@ With the connection as its sink, the group would form a reference cycle that kee
 class Group:
     """Requests of one connection that arrived together.
 
-    `request_ids` has the sink's id for each of the `commands`.
+    `request_ids[i]` is the id by which the sink (the receiver of the answers) identifies `commands[i]`.
     """
 
     __slots__ = (
@@ -91,8 +94,8 @@ class Group:
         self.request_ids: list[int] = [] if request_ids is None else request_ids
         self.commands: list[Command] = [] if commands is None else commands
         self.deadline_ms = deadline_ms
-        self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests that a handler has added.
-        self.size_bytes = size_bytes  # Only groups of writes have a size.
+        self.timeout_ms: Milliseconds = 0  # The longest timeout of the requests added by `add` or `add_all`.
+        self.size_bytes = size_bytes  # The size is tracked only for write requests.
         self.caller = caller
         self.session = session
         self.register = register

@@ -15,8 +15,9 @@ def growth_bytes(use: QuotaUse, role: str, command: Command) -> int:
     if kind == TXN:
         return max(_of_branch(use, role, command[3]), _of_branch(use, role, command[4]))
     if kind == TAKE:
-        # Consumers move keys within the role's ranges, which must work at the quota, so that counts as 0. A move from
-        # outside counts as 1 byte, because the size of those keys is not known here.
+        # TAKE can move keys from one prefix to another, as queue consumers do. A move within the role's key ranges
+        # counts as 0, so that it works even when the quota is used up. A move into those ranges from outside counts as
+        # 1 byte, because the size of the moved keys is not known here.
         return int(bool(command[5]) and use.covers(role, command[5]) and not use.covers(role, command[3]))
     if kind not in (PUT, APPEND, INCREMENT) or not use.covers(role, command[2]):
         return 0
@@ -29,7 +30,10 @@ def growth_bytes(use: QuotaUse, role: str, command: Command) -> int:
 
 
 def _of_branch(use: QuotaUse, role: str, branch: Sequence[Command]) -> int:
-    """The growth of one transaction branch. Only single-key deletes are subtracted; ranges would have to be read."""
+    """The bytes that one transaction branch would add.
+
+    Only single-key deletes are subtracted, because the size of a deleted range is not known without reading it.
+    """
     deleted = {operation[2] for operation in branch if operation[0] == DELETE_RANGE and not operation[3]}
     freed_bytes = sum(size_of(use.record_of(key)) for key in deleted if use.covers(role, key))
     return sum(growth_bytes(use, role, operation) for operation in branch) - freed_bytes

@@ -11,8 +11,8 @@ from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
 
 RETRY_MS: Final = 5_000  # The pause after a failed transfer.
-# A failed snapshot makes the member unhealthy for this long. If a follower still needs a snapshot, it is retried within
-# this time.
+# A member that fails to make a snapshot is unhealthy for this long. If a follower still needs the snapshot, the member
+# tries again to make it within this time.
 SNAPSHOT_FAILURE_MS: Final = 10_000
 ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after all voters were tried. One may have recovered by then.
 
@@ -20,8 +20,8 @@ ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after all voters were tried. One
 class UnhealthyLeaderPolicy:
     """Transfers leadership away from an unhealthy member.
 
-    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. A failed
-    snapshot refuses no write, but commits stop if the majority depends on the followers that need it.
+    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. A leader that
+    cannot make one still accepts writes. But they do not commit if the quorum depends on a follower that needs it.
 
     One attempt is not enough: the target may have the same problem and transfer back, the transfer may fail, and a
     member with a bad disk may be elected. So while the problem lasts, the leader tries each voter in turn. A voter that
@@ -67,7 +67,8 @@ class UnhealthyLeaderPolicy:
             return False
         if not raft.is_leader:
             if not self._tried >= others:
-                self._not_before_ms = 0  # if leadership returns from an unhealthy member, try the next one at once
+                # Some voters were not tried yet. If leadership returns to this member, it tries the next one at once.
+                self._not_before_ms = 0
             return False
         unhealthy = {peer for peer in others if (view := raft.progress_of(peer)) is not None and view.unhealthy}
         if others == unhealthy or raft.is_transferring or now_ms < self._not_before_ms:
@@ -98,9 +99,9 @@ PAUSE_MS_MAX: Final = 600_000
 class LeaderPriorityPolicy:
     """Transfers leadership to a voter with a higher priority, once that voter is able to lead.
 
-    Priority never affects votes: any member can be elected, and transfers later. So a preferred member that is down,
-    slow or partitioned costs nothing. Members publish their priorities through the log, so all of them compare the same
-    numbers.
+    Priority never affects votes: any voter can be elected, and it then transfers leadership. So a preferred member that
+    is down, slow or partitioned does no harm. Members publish their priorities through the log, so all of them compare
+    the same numbers.
 
     A voter is able to lead if it answers, reports no problem, and has kept up for a while. Keeping up means that at
     each check it has saved all entries that the leader had at the previous check. After a failed transfer the leader
@@ -122,7 +123,7 @@ class LeaderPriorityPolicy:
     ) -> NodeId | None:
         """Start a transfer if a better voter is able to lead, and return that voter.
 
-        `is_healthy`: False while UnhealthyLeaderPolicy chooses the target.
+        No transfer starts if `is_healthy` is False, because UnhealthyLeaderPolicy then chooses the target.
         """
         raft = self._raft
         if not raft.is_leader:
@@ -143,7 +144,7 @@ class LeaderPriorityPolicy:
         try:
             raft.transfer_leadership(target)
         except TransferRefused:
-            return None  # `_attempted_ms` is set, so the next check counts it as failed
+            return None  # `_attempted_ms` is set, so `_rate_last_attempt` will count this attempt as failed.
         return target
 
     def _start_term(self, now_ms: Milliseconds) -> None:

@@ -16,7 +16,7 @@ from raftkv.wire.commands import FAILED, READS, Answer, error_of
 
 GROUPS_PER_STEP: Final = 1_024
 _NOT_DONE: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shutting_down"})
-"""The errors of requests that had no effect. After `shutting_down`, the next leader accepts the request."""
+"""The error codes that allow a retry if the request had no effect. After `shutting_down`, the next leader gets it."""
 _MAYBE_DONE: Final = frozenset({"outcome_unknown", "leadership_lost", "no_quorum"})
 
 Prepare: TypeAlias = Callable[[Group], Group | None]
@@ -27,7 +27,8 @@ def is_retriable(error: RaftKVError, *, is_idempotent: bool = False) -> bool:
     """Whether a request that failed with `error` may be submitted again. `is_idempotent`: it may be executed twice."""
     if error.may_have_happened:
         return is_idempotent and error.code in _MAYBE_DONE
-    # If this member cannot catch up, waiting for a leader is useless. The client has to ask another member.
+    # `lacks: entries` means that this member cannot catch up because of its disk. Waiting for a leader is then useless,
+    # and the client has to ask another member.
     return error.code in _NOT_DONE and error.details.get("lacks") != "entries"
 
 
@@ -41,7 +42,7 @@ class LeaderWait:
         self._submit = submit
         self._waiting: deque[tuple[Group, Prepare]] = deque()
         self.size_bytes = 0
-        self.is_closed = False  # the member shuts down
+        self.is_closed = False  # True once this member is shutting down.
 
     def __len__(self) -> int:
         return len(self._waiting)

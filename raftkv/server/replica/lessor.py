@@ -1,8 +1,8 @@
 """Leases on the leader: their deadlines, their expiry, and the answers to KEEP_ALIVE and LEASE_TTL.
 
-The store (store/leases/leases.py) replicates for each lease its TTL and the time that a new leader has to give it. The
-deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and no
-lease expires without a leader. Two rules keep leases correct when the leader changes:
+For each lease, the store (store/leases/leases.py) replicates the TTL and the remaining time that a new leader grants.
+The deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and
+no lease expires without a leader. Two rules keep leases correct when the leader changes:
 
 - A lease is checkpointed if it was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS. The log
   then records the time left. So an unrenewed lease expires even if leaders change often, and a lease of hours is late
@@ -47,8 +47,8 @@ EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
 class Lessor:
     """The deadlines of all leases during one term as leader.
 
-    The lessor proposes one command at a time and is the sink for its answer. Leases are kept in a timing wheel, each in
-    the slot of its next check. A keep-alive does not move its lease; the check finds the later deadline.
+    The lessor proposes one command at a time and receives its answer. Leases are kept in a timing wheel, each in the
+    slot of its next check. A keep-alive only updates the deadline. The next check then moves the lease to a later slot.
     """
 
     def __init__(
@@ -60,7 +60,8 @@ class Lessor:
         self._run_queue = run_queue
         self.takes_answers = True
         self.is_leading = False
-        self._awaits_round = False  # True while the lessor's own empty keep-alive waits in `rounds`.
+        # True while the lessor waits for a ReadIndex round that it has triggered with an empty keep-alive (see `step`).
+        self._awaits_round = False
         self._waiting: list[Group] = []  # Requests that passed the ReadIndex round but cannot be answered yet.
         self.pending_commands = 0  # The number of commands in `_waiting`.
         self.renewed = 0  # The number of lease renewals since the process started.
@@ -88,9 +89,9 @@ class Lessor:
     # Leadership, and changes of leases.
 
     def become_leader(self, term: Term, now_ms: Milliseconds) -> None:
-        """Start with every lease that the log contains; each gets its replicated remaining time from now on.
+        """Take over all leases in the store. Each expires after its replicated remaining time, counted from `now_ms`.
 
-        Call it when everything of earlier terms is applied.
+        Call this once all entries of earlier terms are applied.
         """
         self._reset_state(term, now_ms)
         self.is_leading = True
@@ -120,10 +121,10 @@ class Lessor:
     def on_pause(self, pause_ms: Milliseconds, now_ms: Milliseconds) -> None:
         """This member did not run for the last `pause_ms`, so it could not renew any lease.
 
-        Clients may need a while to reconnect. So, as after an election, each lease restarts with the remaining time in
-        the log, which is the full TTL if it is renewed regularly. A lease gets this extension only once between
-        renewals. A further pause only moves its deadline by `pause_ms`. Otherwise no lease would ever expire on a
-        machine that stalls repeatedly.
+        Clients may need a while to reconnect. So, as after an election, each lease restarts with the remaining time
+        recorded in the log. For a regularly renewed lease, that is the full TTL. A lease gets this extension only once
+        between renewals, or it would never expire on a machine that stalls repeatedly. A further pause only moves its
+        deadline by `pause_ms`.
         """
         self._now_ms = now_ms
         if not self.is_leading:
@@ -162,8 +163,8 @@ class Lessor:
     def _answer(self, group: Group) -> None:
         """Answer a group of lease requests whose ReadIndex round has succeeded, or let the group wait.
 
-        It waits for one of three things: the first entry of this term to be applied, the end of an entry that is
-        applied in parts, or a proposal about one of its leases. `step` tries again after each of them.
+        The group may have to wait until the first entry of this term is applied, until a large entry is completely
+        applied, or until a proposal about one of its leases has finished. `step` then tries again.
         """
         store = self._state_machine.store
         answers: list[Answer] = []
@@ -276,7 +277,7 @@ class Lessor:
             number = self._last_slot_done + 1
             slot = self._slots.get(number)
             if slot is None and current - number > len(self._slots):
-                # After a long stall, skip empty slots: there may be many more slot numbers than slots.
+                # Jump to the next occupied slot. After a long stall, visiting each empty slot would take too long.
                 self._last_slot_done = (
                     min((taken for taken in self._slots if taken <= current), default=current + 1) - 1
                 )
@@ -294,8 +295,9 @@ class Lessor:
     def step(self, now_ms: Milliseconds) -> None:
         """Answer the requests that have waited, and propose what is due."""
         self._now_ms = now_ms
-        # Waiting requests are retried here as well as in `on_answers`, because their lease may have been revoked, and
-        # then no proposal follows. While a proposal is pending, they would only have to wait again.
+        # Waiting requests are normally retried in `on_answers`, after the proposal that they wait for. But if their
+        # lease was revoked, no such proposal is made, so they are retried here too. That is skipped while a proposal is
+        # pending, because they would only have to wait again.
         if self._waiting and self.can_propose:
             for group in self._take_waiting():
                 self._answer(group)
@@ -332,15 +334,16 @@ class Lessor:
         self._proposal_kind = self._last_kind = kind
         self._proposed_ids = frozenset(lease_ids)
         size_bytes = 64 + ROW_BYTES * len(lease_ids)
-        # No deadline: while the command may still be applied, keep-alives of its leases must wait.
+        # The proposal has no deadline. Keep-alives for its leases must wait for as long as it could still be applied,
+        # so it must not time out earlier.
         self._propose(Group(self, [self._term], [command], size_bytes=size_bytes, deadline_ms=NEVER_MS))
 
-    # ResponseSink.
+    # The ResponseSink interface, which receives the answers to the lessor's own requests.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """The command was applied, or refused, or its outcome is unknown.
+        """Handle the result of the lessor's own command: it was applied or refused, or its outcome is unknown.
 
-        Leases that it did not delete stay in `_expired`.
+        Expired leases that the command did not delete stay in `_expired`, so their expiry is proposed again.
         """
         if group.commands[0][0] == KEEP_ALIVE:
             self._awaits_round = False
@@ -356,8 +359,8 @@ class Lessor:
             for lease_id in sorted(lease_ids):
                 if lease_id in self._state_machine.store.leases and lease_id not in self._expired:
                     self._schedule_check(lease_id)
-        # The waiting requests are answered now. By the next `step`, another proposal about the same leases could make
-        # them wait again.
+        # Answer the waiting requests now. If that were left to the next `step`, a new proposal about the same leases
+        # could make them wait again.
         for waiting in self._take_waiting():
             if error is None:
                 self._answer(waiting)
@@ -376,7 +379,10 @@ class Lessor:
         return self._leader_since_ms + lease.remaining_ms
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
-        """The time of the next checkpoint: after half of the time left in the log, at most CHECKPOINT_INTERVAL_MS."""
+        """The time of the lease's next checkpoint.
+
+        It is due once half of the remaining time recorded in the log has passed, or CHECKPOINT_INTERVAL_MS if sooner.
+        """
         lease = self._state_machine.store.leases.get(lease_id)
         assert lease is not None, "the lease exists"
         left_ms = max(lease.remaining_ms // 2, lease.remaining_ms - CHECKPOINT_INTERVAL_MS)

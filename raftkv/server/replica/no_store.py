@@ -31,20 +31,21 @@ class StoreCheck:
         self._state_machine = state_machine
         self._was_empty = not state_machine.store.cluster_id
         # The store is usable only once it has applied this index, because clients may have seen that state before the
-        # restart. An empty store must replay the whole log: the saved commit index is only a hint, and even the last
-        # entry may have changed the users.
+        # restart. An empty store must replay the whole log, because the saved commit index may be too low. Any later
+        # entry may be committed too, and may have changed the users that permissions are checked against.
         self._wanted_index = raft.log.last_index if self._was_empty else raft.commit_index
         self._had_data = raft.commit_index > 0
         self._is_founder = raft.is_voter(raft.node_id)
 
     def why_missing(self) -> NoStore | None:
-        """None if the store may be used."""
+        """Why this member has no usable store, or None if it has one."""
         raft, store = self._raft, self._state_machine.store
         if raft.lacks_store:
             return NoStore.LOST
-        # A new leader may have replaced the end of the log by fewer entries.
+        # `min` is needed because a new leader may have truncated the log below `_wanted_index`.
         is_behind = store.applied_index < min(self._wanted_index, raft.log.last_index)
-        # If the log was damaged too, its last index does not show how much the lost store had applied.
+        # If the store was lost and the log was damaged too (`lacks_before`), `is_behind` is unreliable. The lost store
+        # may have applied entries that the log no longer has.
         if self._had_data and (is_behind or (self._was_empty and raft.lacks_before)):
             return NoStore.REPLAYING
         # A store that does not list this member has not reached the entry that added it. This check also works after a

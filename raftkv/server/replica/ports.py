@@ -17,11 +17,17 @@ class Journal(Protocol):
     """The durable log. Saves become durable in the order given; `Replica.on_journal_saved(ticket)` reports it."""
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
-        """Queue one save and return its ticket, larger than all before. A set `snapshot` replaces the whole log."""
+        """Queue one write to the journal and return its ticket, a number that grows with each call.
+
+        If `snapshot` is given, it replaces the whole log.
+        """
         ...
 
     def sync(self) -> None:
-        """Make the queued saves durable before returning, if the disk is quick. May call `Replica.on_journal_saved`."""
+        """Make the queued saves durable now. If the disk is slow, they may instead finish later in the background.
+
+        This call may invoke `Replica.on_journal_saved` before it returns.
+        """
         ...
 
     def compact(self, index: Index, term: Term) -> None:
@@ -51,13 +57,13 @@ class SnapshotReader(Protocol):
 
 
 class StateMachine(Protocol):
-    """The store, and its owner's operations besides apply and reads: commits, snapshots and replacing the store."""
+    """The store, together with the operations that its owner provides: commits, snapshots and replacing the store."""
 
     store: Store
-    """Do not keep a reference: a snapshot replaces the store."""
+    """Callers must not keep a reference to the store, because installing a snapshot replaces the object."""
 
     refusal: RaftKVError | None
-    """While it is set, the store must not be read: it is being replaced, or it may be wrong."""
+    """The error with which reads are refused while the store is being replaced or may be wrong. Otherwise None."""
 
     @property
     def durable_applied_index(self) -> Index:

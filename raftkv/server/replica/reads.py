@@ -48,7 +48,8 @@ class PendingReads:
         self._context = 0
         self._new: list[Group] = []
         self._in_round: list[Group] = []
-        self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, order and groups
+        # A heap of the confirmed rounds. Each item is (read index, sequence number, the round's requests).
+        self._confirmed: list[tuple[Index, int, list[Group]]] = []
         self._order = 0
         self.round_since_ms: Milliseconds = 0  # start of the last round
         self.rounds_slow = 0  # The number of rounds that were repeated because no answer came in time.
@@ -75,7 +76,7 @@ class PendingReads:
     def on_confirmed(self, context: int, index: Index) -> bool:
         """The requests of this ReadIndex round can be answered once `index` is applied.
 
-        An answer to an older context is ignored (False).
+        Returns False and does nothing if `context` is not the id of the current round.
         """
         if context != self._context:
             return False
@@ -83,9 +84,9 @@ class PendingReads:
         self._order += 1
         groups, self._in_round = self._in_round, []
         if self.lease_commands:
-            # Keep-alives depend only on entries of earlier terms and must get through while apply is blocked, so they
-            # do not wait for `index`. LEASE_TTL does wait: it lists the lease's keys, which another member may have
-            # shown already.
+            # Keep-alives do not wait until `index` is applied. They depend only on entries of earlier terms, and they
+            # must succeed even while applying is blocked. LEASE_TTL does wait, because it lists the lease's keys. That
+            # list must not be older than what a client may have read from another member.
             keep_alives = _take(groups, _only_renews)
             heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
         heapq.heappush(self._confirmed, (index, self._order, groups))
@@ -134,11 +135,14 @@ class PendingReads:
         return [group for stage in self._stages() for group in stage if _is_about_leases(group)]
 
     def refuse_lease_requests(self, error: RaftKVError) -> None:
-        """Refuse all lease requests, because this member's leadership has ended. Reads also work on a follower."""
+        """Refuse all lease requests, because this member no longer leads. Reads stay, since a follower serves them."""
         self._refuse([group for stage in self._stages() for group in _take(stage, _is_about_leases)], error)
 
     def refuse_reads(self, error: RaftKVError) -> None:
-        """Refuse all reads, because this member cannot catch up. Lease requests stay, as renewing needs no apply."""
+        """Refuse all reads, because this member cannot catch up with the log.
+
+        Lease requests stay queued, because a renewal does not need new entries to be applied.
+        """
         reads = [group for stage in self._stages() for group in _take(stage, lambda one: not _is_about_leases(one))]
         self._refuse(reads, error)
 
@@ -181,7 +185,7 @@ PORTION_STEPS_MAX = 2
 PORTION_READS_MAX = 1024
 # Once range reads have scanned this many keys in one event loop iteration, further range reads wait for later ones.
 TURN_KEYS_MAX = 2048
-TXN_KEYS = 64  # A READ_TXN counts as this many additional keys.
+TXN_KEYS = 64  # Against TURN_KEYS_MAX, a READ_TXN counts as this many keys on top of those that it scans.
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 _RANGES = (RANGE, READ_TXN)
@@ -207,10 +211,10 @@ class _Unfinished:
 class ReadExecutor:
     """Answers batches of reads in portions, so that a large batch neither blocks the event loop nor fills the memory.
 
-    A portion takes some milliseconds and makes about a megabyte of answers. The rest of the group waits. Each turn of
-    the loop answers one more portion, of one client after the other, so short reads pass long ones. A client that does
-    not read its answers gets no further ones. A range is answered as of the revision at which it started, however many
-    portions it takes. While a large entry is applied, all groups wait.
+    A portion takes some milliseconds and produces about a megabyte of answers. The rest of the batch waits. Each event
+    loop iteration answers one more portion, and clients are served round-robin, so short reads overtake long ones. A
+    client that does not read its answers gets no further ones. A range is answered as of the revision at which it
+    started, however many portions it takes. While a large entry is applied, all reads wait.
 
     While `has_room` returns False, reads with large answers are held back. The size of an answer is known only after
     reading it, so a large answer is dropped and read again later.
@@ -227,11 +231,11 @@ class ReadExecutor:
     )
 
     def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
-        self._clock_ms = clock_ms  # replicated time
+        self._clock_ms = clock_ms  # This returns the cluster's replicated time, not the local time.
         self._state_machine = state_machine
-        # Each client has its own queue, so that all reads of a client that does not read its answers are skipped at
-        # once. A read that waits for memory for its large answer also has its own queue. It would otherwise block small
-        # reads, because all clients of a protocol can share one sink (receiver of answers).
+        # Each client has its own queue, keyed by its sink (the receiver of its answers). So a client that does not read
+        # its answers is skipped in one step. A read that waits for memory for a large answer gets a separate queue.
+        # Otherwise it would block other clients' small reads, because all clients of a protocol can share one sink.
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
         self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
@@ -240,7 +244,10 @@ class ReadExecutor:
         self.has_room: Callable[[], bool] = lambda: True
 
     def _next_place(self) -> "ResponseSink | _Unfinished | None":
-        """The key of the first queue in `_waiting` whose client reads its answers and whose next answer has room."""
+        """The key in `_waiting` of the first queue that can be served, or None.
+
+        A queue is skipped if its client does not read its answers, or if it still waits for memory for a large answer.
+        """
         has_room: bool | None = None
         for place, queue in self._waiting.items():
             first = queue[0]
@@ -256,7 +263,10 @@ class ReadExecutor:
         return None
 
     def _may_keep_cursor(self) -> bool:
-        """Whether one more range read may keep its cursor. At the limit, cursors of stalled clients are dropped."""
+        """Whether one more partly read range may keep its cursor.
+
+        At CURSORS_MAX, this first drops the cursors of clients that do not read their answers.
+        """
         if len(self._read_in_part) >= CURSORS_MAX:
             for unfinished in self._read_in_part:
                 if unfinished.group.sink.takes_answers is False:
@@ -269,14 +279,14 @@ class ReadExecutor:
         self._keys_left = TURN_KEYS_MAX
 
     def serve(self, groups: Sequence[Group]) -> None:
-        """Answer each group of reads as far as one portion of work allows, and queue the rest."""
+        """Answer the first portion of each batch of reads (see the class docstring), and queue the rest."""
         store = self._state_machine.store
         store.keyspace.may_be_changed = True
         for group in groups:
             kind = group.commands[0][0]
-            # Pool listings can be long, so they are queued instead of all being answered in one event loop iteration.
-            # Range reads are queued once TURN_KEYS_MAX keys were scanned, because hundreds of them can pile up while a
-            # large entry is applied.
+            # Listings of a scheduling pool's requests can be long. They are queued, so that they do not all run in one
+            # event loop iteration. Range reads are queued once TURN_KEYS_MAX keys were scanned, because hundreds of
+            # them can pile up while a large entry is applied.
             if store.is_applying or kind in _LISTINGS or (self._keys_left <= 0 and kind in _RANGES):
                 self._wait(_Unfinished(group))
             else:
@@ -337,8 +347,8 @@ class ReadExecutor:
             return
         refusal = self._state_machine.refusal
         if isinstance(refusal, Corruption):
-            # The client gets no answer, as for Corruption below. The traceback is cleared so that repeated raises do
-            # not accumulate frames.
+            # Corruption stops this member, and the client gets no answer. The same exception object is raised each
+            # time, so its traceback is cleared to keep it from growing.
             raise refusal.with_traceback(None)
         if refusal is not None:
             group.refuse(refusal)
@@ -368,7 +378,7 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     elif command[0] in POOL_READS:
                         if answers:
-                            break  # A pool read is slow, so it runs only as the first read of this call.
+                            break  # Reading a scheduling pool is slow, so it runs only as the first read of a call.
                         if command[0] in _LISTINGS:
                             listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
                                 command, self._clock_ms()
@@ -423,7 +433,7 @@ class ReadExecutor:
 
 
 def _size_of(command: Command, answer: Answer) -> int:
-    """The size of the values in an answer that can be large."""
+    """The approximate size of an answer in bytes. It is 0 for commands whose answers are not counted as large."""
     if answer[0] == FAILED:
         return 0
     if command[0] == GET:

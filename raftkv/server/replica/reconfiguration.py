@@ -48,9 +48,9 @@ Done = Callable[[Answer], None]
 class NewMember:
     """A member to add.
 
-    `name` is empty if the member at `peer_address` supplies its own name. If `learner` is None, an earlier record
-    decides; without a record the member becomes a voter. If `incarnation` is None, any data directory is accepted, and
-    the first member that starts with this name takes the record.
+    `name` is empty if the member at `peer_address` supplies its own name. If `learner` is None, the member's existing
+    record in the member table decides; without a record the member becomes a voter. `incarnation` identifies a data
+    directory. If it is None, the record goes to the first member that starts with this name.
     """
 
     name: str
@@ -246,7 +246,7 @@ class Reconfiguration:
         return _Job(request, done, deadline_ms, change, ids, commands)
 
     def _record_of(self, new_member: NewMember, table: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
-        """The record of this member, if an earlier request made one. Raises MembershipRefused."""
+        """The record of `new_member` in the member table, if an earlier request made one. Raises MembershipRefused."""
         record = next((member for member in table if new_member.name and member["name"] == new_member.name), None)
         if record is None and new_member.name:
             announced = [member for member in table if not member["name"] and member["incarnation"] is None]
@@ -280,7 +280,11 @@ class Reconfiguration:
             self._configure(job)
 
     def _transfer_leadership(self, job: _Job, leaving: frozenset[NodeId]) -> bool:
-        """Start a transfer. False: no other voter remains, so this leader removes itself (4.2.2)."""
+        """Start a leadership transfer to a voter that stays in the cluster.
+
+        Returns False if there is no such voter, or if the transfer is refused and the request has `force`. This leader
+        then removes or demotes itself without a transfer (4.2.2).
+        """
         raft = self._raft
         if not raft.configuration.voters - leaving - {raft.node_id}:
             return False
@@ -332,7 +336,7 @@ class Reconfiguration:
     def on_applied(self, index: Index) -> None:
         """The entry at `index` is applied.
 
-        The change is done once its last configuration is applied. A joint configuration is followed by another one.
+        The change is done once its final configuration is applied. A joint configuration is never the final one.
         """
         job = self.job
         if job is None or not job.index or index < job.index:

@@ -56,16 +56,16 @@ HEAD_LINE_BYTES_MAX: Final = 8190
 HEAD_BYTES_MAX: Final = 1024 * KIB  # The size of the largest request head that aiohttp accepts, all lines together.
 
 
-CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
+CLIENT_CLOSED_REQUEST: Final = 499  # nginx logs this status if the client disconnects before the response.
 
-# Apply the membership change that a JSON object describes. Raises InvalidRequest.
+# This callback applies the membership change that a JSON object describes. It raises InvalidRequest.
 ChangeMembers: TypeAlias = Callable[[Any, Caller], Awaitable[Answer]]
 
 Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
 
 
 class HttpHandler(Protocol):
-    """Serves paths of its own: the JSON gateway, or the console."""
+    """A handler that serves a set of paths. The JSON gateway and the web console each implement it."""
 
     def serves(self, request: web.BaseRequest) -> bool:
         """Whether the request is for this handler."""
@@ -110,7 +110,8 @@ def build_http_server(
             else:
                 answer = await handle_page(request)
             if view.is_closing and not answer.prepared:
-                answer.force_close()  # the next request goes to another member
+                # This member is shutting down, so the client's next request should go to another one.
+                answer.force_close()
             return with_cors(request, answer)
         except ConnectionError:
             return web.Response(status=CLIENT_CLOSED_REQUEST)  # The client is gone and never gets this response.
@@ -193,7 +194,7 @@ def _new_server(
         try:
             answer = await answer_request(request)
             if received is not None and received.refusal is not None:
-                answer.force_close()  # the rest of the body is not read
+                answer.force_close()  # The connection cannot be reused, because the rest of the body is not read.
             return answer
         finally:
             if received is not None:
@@ -205,7 +206,7 @@ def _new_server(
         handle,
         budget or BufferBudget(DEFAULT_LIMITS.http2_partial_bytes_total_max),
         lambda: request_bytes_max() + HEAD_BYTES_MAX,
-        handler_cancellation=True,  # a closed connection ends its stream, or its wait for a lock
+        handler_cancellation=True,  # A closed connection cancels its handler, e.g. a stream or a lock wait.
         access_log=None,
         keepalive_timeout=KEEP_ALIVE_S,
         lingering_time=LINGER_S,
@@ -295,10 +296,10 @@ def _pages(metrics_text: Callable[[], bytes]) -> dict[str, Page]:
 PATHS: Final = tuple(_pages(lambda: b""))
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
-# A member without a store serves only these paths and the single health checks (replica/no_store.py).
+# A member without a store (replica/no_store.py) serves only these paths and individual checks such as /readyz/NAME.
 WITHOUT_STORE: Final = (*OPEN_PATHS, "/", "/status")
 
-# Pages that need permission while authentication is enabled, each with the request whose permission it needs.
+# While authentication is enabled, a page listed here needs the same permission as the command that it maps to.
 AUTHORIZED_AS: Final[dict[Page, Command]] = {index: [STATUS], status: [STATUS], members: [MEMBERS]}
 
 _INDEX: Final = """<!doctype html>
@@ -310,7 +311,7 @@ _INDEX: Final = """<!doctype html>
 
 
 def _json(content: Any, status_code: int = 200) -> web.Response:
-    # Compact, as etcd writes it: scripts look for {"health":"true".
+    # The JSON has no spaces, like etcd's, because scripts search for the exact text {"health":"true".
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"), default=repr) + "\n"
     return web.Response(text=text, status=status_code, content_type="application/json")
 

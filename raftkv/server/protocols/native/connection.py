@@ -1,8 +1,8 @@
 """The native protocol on the client port: msgpack frames (wire/protocol.py). This is the hot path of the daemon.
 
-The writes of one read of the socket become one batch (a Group), and its read requests become another. The responses to
-one log entry, or to one round of ReadIndex, leave in one write. Reading from the socket pauses while too many requests
-of the connection are in flight.
+The write requests that arrive in one socket read form one batch (a Group), and the read requests form another. The
+responses that result from one log entry, or from one ReadIndex round, are sent in one socket write. Reading from the
+socket pauses while too many requests of the connection are in flight.
 """
 
 import asyncio
@@ -93,13 +93,14 @@ def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequenc
     return request_ids, timeouts_ms, commands
 
 
-HELLO_TIMEOUT_S: Final = 5.0  # a connection without HELLO would hold a file descriptor for nothing
+HELLO_TIMEOUT_S: Final = 5.0  # A connection that sends no HELLO in this time is closed, to free its file descriptor.
 CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its client does not read the last answers.
 # At most this many requests are decoded at once, because decoded requests take more memory than their bytes.
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
 _SINGLES_PER_CHECK: Final = 16
-# A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
+# All connections share one time slice per event loop iteration (budgets/turns.py). The time spent on a socket read of
+# at least this size counts against that slice.
 _LARGE_READ_BYTES: Final = 32 * 1024
 
 WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
@@ -145,7 +146,7 @@ class RequestBuffers:
 
 
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
-    """One client connection, from the preface on. It submits requests in batches (Group) and gets the answers."""
+    """One client connection. It submits requests in batches (Group) and receives their answers."""
 
     def __init__(self, api: LocalApi, buffers: RequestBuffers | None = None) -> None:
         self._api = api
@@ -166,19 +167,22 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._host = ""
         self._preface_left = len(PREFACE)
         self._has_greeted = False
-        # The timer limits first the wait for the HELLO, and later the wait for the connection to close.
+        # The timer is first the timeout for the client's HELLO, and later the timeout for closing the connection.
         self._timer: asyncio.TimerHandle | None = None
         self._session: bytes | None = None
         self._ack_below = 0
         self._caller = ANONYMOUS
         self._address = ""
-        self._audited: dict[int, audit.OnAnswer] = {}  # The key is the `id()` of a command in flight.
+        # The audit callback of each audited command in flight, keyed by the `id()` of the command.
+        self._audited: dict[int, audit.OnAnswer] = {}
         self._counted_user: str | None = None  # The user whose connection limit this connection counts against.
-        self._register = False  # Whether the next writes may register their session. The client's ACK sets this.
+        # Whether the next writes may create the client's session if the store does not know it. The client's ACK
+        # message sets this flag.
+        self._register = False
         self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
-        # False while the client does not read; None once the connection is lost.
+        # This is False while the client does not read its answers, and None once the connection is lost.
         self.takes_answers: bool | None = True
         # These batches collect the requests of the current read of the socket until they are submitted.
         self._writes = Group()
@@ -218,7 +222,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
         Routes 2 and 3 are the usual ones: a small read that begins with a new request.
         """
-        # The client port has checked the preface already.
+        # Skip the preface (the protocol's opening bytes). The listener of the client port has already checked it.
         if self._preface_left:
             skipped = min(self._preface_left, len(data))
             self._preface_left -= skipped
@@ -229,13 +233,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._count_held(len(self._waiting))
             return
         buffers, run_queue = self._buffers, self._service.run_queue
-        # If this connection also had the previous read, it is probably the only active one.
+        # If the previous socket read was on this connection too, it is probably the only active connection.
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                # Route 2: other connections are active, or the replica's turn (one pass over its pending work) is
-                # already scheduled or cannot be run from here. The requests are only submitted. That pass runs after
-                # all ready connections were read, so their requests share a batch.
+                # Route 2: the requests are only submitted. The replica processes them in its next turn (one pass over
+                # its pending work). That pass runs after all ready connections were read, so their requests share a
+                # batch. This route is taken if other connections are active, or if the pass is already scheduled or
+                # cannot be run from here.
                 self._receive_requests(data)
                 return
             # Route 3: the replica is idle, and no other connection is likely to add to the batch. The replica processes
@@ -378,7 +383,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._update_reading()
         self._service.run_queue.schedule()
 
-    # All messages of one read of the socket.
+    # Handling the messages that arrived in one socket read.
 
     def _receive_all(self, messages: list[Any]) -> int:
         """Handle consecutive plain puts or gets (those without options) in bulk, and other messages one by one.
@@ -436,7 +441,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         writes.size_bytes = size_bytes
         return True
 
-    # One message.
+    # Handling a single message.
 
     def _receive(self, message: Any) -> None:
         request_id, timeout_ms, command = check_request(message)
@@ -458,8 +463,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         refusal = self._service.refusal_without_store()
         assert refusal is not None, "this member has no store"
         if operation == AUTHENTICATE:
-            # The client keeps the connection after this refused login, to ask for the status. It becomes anonymous, so
-            # that later requests do not run as the user of its certificate instead.
+            # After this refused login, the client keeps the connection to ask for the status. The connection becomes
+            # anonymous. Otherwise later requests would run as the user named in the TLS client certificate.
             self._caller = at_address(ANONYMOUS, self._address)
         self._answer_now(request_id, failure(refusal))
 
@@ -574,7 +579,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
             raise ProtocolError("ACK needs a sequence and the register flag")
         if self._writes.commands:
-            self._submit_writes()  # Writes before the ACK are submitted with the previous `ack_below` and `register`.
+            # An ACK changes the session fields `ack_below` and `register`. Earlier writes must keep the old values.
+            self._submit_writes()
         self._ack_below = command[1]
         self._register = command[2]
 
@@ -709,8 +715,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             or self._in_flight > limits.connection_in_flight_requests_max
             or self._in_flight_bytes > limits.connection_in_flight_bytes_max
         )
-        # Deferred requests are carried out before the socket is read again. A connection at its limits schedules them
-        # only after it has sent enough answers.
+        # Deferred requests are carried out before the socket is read again. While `must_pause` is true, they are not
+        # even scheduled: the connection first has to send enough answers.
         if self._waiting is not None:
             if not must_pause and not self._has_turn:
                 self._has_turn = True

@@ -48,10 +48,10 @@ class NativeWatches:
         self._watchers: dict[int, Any] = {}
         self._waiters: dict[int, Waiter] = {}
         self._progress_requests = 0
-        self.caller = ANONYMOUS  # the user of the next request
+        self.caller = ANONYMOUS  # The user as whom the next request runs.
 
     def receive(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
-        """Carry out one request of `WATCHING`."""
+        """Carry out one watch or wait request (an operation in `WATCHING`)."""
         try:
             _HANDLERS[command[0]](self, request_id, timeout_ms, command)
         except RaftKVError as error:
@@ -123,7 +123,7 @@ class NativeWatches:
         if len(self._waiters) + len(self._opening) >= self.limits.connection_in_flight_requests_max:
             raise Overloaded("too many waits are pending on this connection (connection_in_flight_requests_max)")
 
-    # WatchSink.
+    # The WatchSink interface, which the watch hub calls.
 
     @property
     def takes_events(self) -> bool:
@@ -133,7 +133,7 @@ class NativeWatches:
 
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         if tag not in self._opening:
-            self._watching.close(watcher)  # cancelled, or the connection is closed
+            self._watching.close(watcher)  # The watch was cancelled meanwhile, or the connection was closed.
             return
         self._opening.discard(tag)
         self._watchers[tag] = watcher
@@ -147,7 +147,7 @@ class NativeWatches:
         packed = batch.encoded.get(ENCODING)
         if packed is None:
             packed = batch.encoded[ENCODING] = _pack([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])
-        # 0x92 starts a msgpack array of two: the id and the shared part.
+        # 0x92 starts a msgpack array of two items: the watch's id, and the packed events that all watchers share.
         transport.write(b"\x92" + _pack(tag) + packed)
 
     def on_progress(self, tag: int, revision: Revision) -> None:
@@ -159,9 +159,12 @@ class NativeWatches:
             self._answer(tag, failure(error))
 
 
-@lru_cache(maxsize=4)  # The cache helps because all processes of a training job send the same request.
+@lru_cache(maxsize=4)  # The cache helps when many processes of one distributed job wait for the same keys.
 def _wait_for_all(prefix: bytes, names: bytes, limits: Limits) -> Command:
-    """The valid WAIT that a WAIT_VALUES stands for. Raises RequestTooLarge, and the errors of check_wait."""
+    """Convert a WAIT_VALUES request into a validated WAIT for all the keys `prefix + name`.
+
+    Raises RequestTooLarge, and the errors of check_wait.
+    """
     parts = names.split(b"\0", limits.wait_keys_max)
     if len(prefix) * len(parts) + len(names) > limits.request_bytes_max:
         raise RequestTooLarge(
