@@ -105,7 +105,7 @@ def test_a_job_whose_hosts_did_not_reach_the_cluster_for_longer_than_the_ttl(sit
     for member in MEMBERS:
         site.network.isolate(member, HOSTS)
     with raftkv.Client(site.cluster.endpoints) as kv:
-        wait_until(lambda: not kv.count("rdzv/outage.nodes/"), "the nodes to count as lost", deadline_s=60)
+        wait_until(lambda: not kv.count("rdzv/outage.nodes/g"), "the nodes to count as lost", deadline_s=60)
     site.network.heal()
     start(HOSTS[2])
     wait_for_group(nodes)
