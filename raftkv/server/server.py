@@ -1,8 +1,8 @@
 """Builds a member and what runs on it, and starts and stops all parts in their order.
 
-    metrics, console, upkeep of jobs, long ranges
+    metrics, console, job timeouts, large range reads
     client port                          the native protocol, HTTP, and etcd's API (gRPC, JSON gateway)
-    LocalApi, status, reports            what all of the above may ask
+    LocalApi, status, reports            the interfaces through which the layers above use the member
     Member                               log, store, consensus core, service, peers
 
 Each row is a layer, and no layer knows those above it. If it needs something from above, the server passes a function.
@@ -115,7 +115,8 @@ class Server:
 
         `deadline` (event loop time) limits the transfer and the wait for requests.
 
-        If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
+        If the member's files have vanished from the data directory, the store stays open, because the open file may be
+        the last copy of the data (lost_directory.py).
         """
         member = self.member
         self.view.closing.set()
@@ -126,8 +127,8 @@ class Server:
         member.peers.announce_stop()
         member.raft.begin_shutdown()
         await self.client_port.begin_shutdown()
-        # End the waiting calls now, so that etcd clients move to other members while there is still a leader. Otherwise
-        # they would wait twice: for this shutdown, and then for the new leader.
+        # End the calls that wait for an event now, so that etcd clients move to other members while there is still
+        # a leader. Otherwise they would wait twice: for this shutdown, and then for the new leader.
         self.api.end_waits()
         await self.client_port.finish_calls()
         await member.defragmentation.close(ShuttingDown())

@@ -1,4 +1,4 @@
-"""Membership changes as clients request them (chapter 4): by member name, one at a time, only on the leader.
+"""Membership changes as clients request them (Raft dissertation, chapter 4): by name, one at a time, on the leader.
 
 A new member is first recorded through the log, so that all members know its address, and then added as a learner. If it
 is to vote, the leader promotes it once it has caught up. A leader that is to be removed transfers leadership first, and
@@ -50,7 +50,7 @@ class NewMember:
 
     `name` is empty if the member at `peer_address` supplies its own name. If `learner` is None, the member's existing
     record in the member table decides; without a record the member becomes a voter. `incarnation` identifies a data
-    directory. If it is None, the record goes to the first member that starts with this name.
+    directory. If it is None, the first member that starts under this name claims the record.
     """
 
     name: str
@@ -348,7 +348,7 @@ class Reconfiguration:
             self._finish(job)
 
     def on_leadership_lost(self) -> None:
-        """This member lost leadership. After a transfer the client repeats the request at the next leader."""
+        """Fail the running change. If the change itself transferred leadership, redirect its client to the leader."""
         job = self.job
         if job is not None:
             self._fail(self._not_leader_error() if job.transfers_leadership else LeadershipLost())

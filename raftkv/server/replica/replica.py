@@ -41,7 +41,7 @@ class RunQueue:
                     expire. This step is first, because its commands go to the front of the write queue
         WRITES      propose the queued writes as log entries
         READ_ROUNDS start a ReadIndex round, and answer the reads and lease requests whose read index is applied
-        PORTIONS    continue reads that have large answers, and continue counting the keys of a new quota
+        PORTIONS    continue reads that have large answers, and continue measuring the usage of a new role quota
         WATCHES     start watches, deliver events
         then        execute the Raft core's effects (send, save, apply, answer), and finally sync the journal
 
@@ -142,7 +142,7 @@ class Replica:
         self._apply_budget_bytes = apply_budget_bytes
         self._applies_in_parts = False  # True while the first entry of the backlog is partly applied.
         self._defers_apply = False  # True while applying the backlog is deferred, see `_may_defer_apply`.
-        self._has_steps = False  # True if the current `turn` began with work scheduled in the RunQueue.
+        self._has_steps = False  # True if the running call of `turn` began with work scheduled in the RunQueue.
         self._backlog: deque[Entry] = deque()  # Entries that are committed but not applied.
         # For each pending save: its number in the journal (ticket), its id in the Raft core, and the messages to send
         # once it is durable.
@@ -223,13 +223,14 @@ class Replica:
         self._has_steps = bool(self._run_queue.due)
         if self._has_steps:
             self._defers_apply = False
-        # Applying entries may unblock the next proposal or ReadIndex round, so the steps may run twice.
+        # A second iteration is needed if applying entries has unblocked the next proposal or ReadIndex round.
         for _ in range(2):
             self._listener.step(now_ms)
             self._carry_out_all()
             if self._backlog and not self._defers_apply:
                 self._apply_backlog()
-                # Applying may cause new effects: once a new member is recorded, the leader proposes adding it.
+                # Applying may give the Raft core more work. For example, once a new member's record is applied, the
+                # leader proposes the configuration that adds the member.
                 self._carry_out_all()
             if not self._run_queue.due & REQUESTS:
                 break
@@ -256,7 +257,7 @@ class Replica:
         """Delete log entries that are durable in the state machine and not kept for slow followers."""
         raft, limits = self.raft, self._limits
         if raft.has_effects:
-            return  # The pending effects may include a log reset by a snapshot, which must be saved before compacting.
+            return  # The Raft core may have reset its log to a snapshot. That must be saved before compacting.
         if self._making_snapshot and raft.log.held_bytes <= limits.log_held_bytes_max:
             return  # A follower that gets the snapshot being made will need the entries after it, so keep them.
         index = raft.compactable_index(
@@ -313,8 +314,8 @@ class Replica:
         for reported in effects.digests:
             self.digests.on_peer_digest(reported)
         if effects.role_change is not None:
-            # The role change comes last, because it may fail pending writes. The writes that these effects commit must
-            # be answered first.
+            # The role change is reported last, because it may fail pending writes. The writes that were just committed
+            # must be answered first.
             self._listener.on_role_change(effects.role_change)
 
     def _save(self, effects: Effects) -> None:
@@ -336,9 +337,9 @@ class Replica:
     def _may_defer_apply(self, effects: Effects) -> bool:
         """Whether a follower may collect small entries that arrive one by one, to apply them together.
 
-        It may if none of its clients waits for them. Applying them one by one takes longer. It also uses the CPU just
-        when a leader on the same machine needs it to answer the client. Deferred entries are applied on the next tick
-        or request, or when a message commits the last one without bringing a new entry.
+        It may if none of its clients waits for them. Applying each entry at once is slower, and competes for the CPU
+        with a leader on the same machine that is answering the client. Deferred entries are applied on the next tick
+        or request, or when the leader advances the commit index without sending a new entry.
         """
         return (
             len(effects.entries) == len(effects.committed) == 1
@@ -350,9 +351,9 @@ class Replica:
     def _apply_backlog(self) -> None:
         """Apply committed entries, up to `apply_budget_bytes` per call.
 
-        Applying pauses while a snapshot is being installed, or while the store has too much uncommitted data. All steps
-        are scheduled when either is over. Applying also stops after each part of a large entry. It continues in the
-        next call of `turn`, so that heartbeats are sent and received meanwhile.
+        Applying pauses while a snapshot is being installed, or while the store has too much data that is not on disk
+        yet. The main loop is woken when either condition ends. A large entry is applied in parts, one per call, so that
+        heartbeats are sent and received in between.
         """
         if self._installing is not None:
             return

@@ -1,10 +1,10 @@
 """What a member does with client requests, whichever protocol they arrive by. Sans-IO: the caller passes the time.
 
 A put takes these steps:
-1. `submit_writes` checks and queues its group, a batch of requests (write_queue.py). A follower names the leader.
+1. `submit_writes` checks and queues the put's batch of requests, a `Group` (write_queue.py). Followers redirect.
 2. `step` proposes what is queued as one log entry (`Raft.propose`).
 3. replica.py saves and replicates the entry, applies it once it is committed, and calls `on_applied` with the answers.
-4. `on_applied` passes the answers on to the group's `ResponseSink`.
+4. `on_applied` passes the answers on to the batch's `ResponseSink`.
 
 Linearizable reads and lease requests wait for a ReadIndex round (reads.py). `forward` serves clients that cannot be
 redirected (forwarding.py). system_proposals.py makes the member's own writes.
@@ -138,9 +138,9 @@ class VersionGate:
         )
 
     def refusal(self, commands: Sequence[Command]) -> Unsupported | None:
-        """The error if one of the commands cannot be proposed now.
+        """The error if some member's version does not know one of the commands, else None.
 
-        Most commands exist since the first release and cost only one set lookup.
+        The check is cheap for most commands, because every version knows them.
         """
         known_to_all = self._known_to_all
         for command in commands:
@@ -264,7 +264,7 @@ class Service:
             state_machine.watches, self.submit_reads, self.deadline, limits, lambda: self.run_queue.schedule(WATCHES)
         )
         self.now_ms: Milliseconds = 0  # The time of the last `tick` or `step`. Deadlines are compared with it.
-        # The replicated time at which this member began to lead. None if it does not lead.
+        # The value of the cluster's replicated clock when this member began to lead. None if it does not lead.
         self._clock_base_ms: Milliseconds | None = None
         self._leader_since_ms: Milliseconds = 0
         # Until this time, a missing leader counts as a normal failover. It is one election timeout after the last tick
@@ -301,14 +301,17 @@ class Service:
         return self._state_machine.store.limits_in_force
 
     def refusal_without_store(self) -> RaftKVError | None:
-        """The error for every request, administration included, while this member has no store; None if it has one."""
+        """The error for every request, administration included, while this member has no usable store; else None.
+
+        That is the case while the member is new and has no data yet, or while its store is being rebuilt.
+        """
         why = self.no_store
         if why is None:
             return None
         details: dict[str, Any] = {"lacks": "store"}
         if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
-            # This error has an empty member list, because the store lists no members yet. Clients conclude from it that
-            # the cluster is just starting, and wait longer.
+            # This error has an empty member list, because the store lists no members yet. The empty list tells clients
+            # that the cluster is just starting, so they wait longer.
             error = self.not_leader_error()
             error.details.update(details)
             return error
@@ -342,7 +345,7 @@ class Service:
         self.run_queue.schedule(WRITES)
 
     def submit_reads(self, group: Group) -> None:
-        """Answer a group of reads linearizably. Works on any member that can reach the leader."""
+        """Answer a batch of reads linearizably. Works on any member that can reach the leader."""
         raft = self._raft
         refusal: RaftKVError | None = None
         if self.is_closing:
@@ -361,7 +364,7 @@ class Service:
         self.run_queue.schedule(READ_ROUNDS)
 
     def read_now(self, group: Group) -> None:
-        """Answer a group of reads from this member's applied state, which may be old (serializable reads)."""
+        """Answer a batch of reads from this member's applied state, which may be old (serializable reads)."""
         refusal = self.refusal_without_store() or self._overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
@@ -421,7 +424,7 @@ class Service:
         self.run_queue.schedule()
 
     def confirm_backup(self, done: Callable[[RaftKVError | None], None], *, stale: bool = False) -> None:
-        """Decide whether this member may give a backup now. `done` is called once, possibly before this returns.
+        """Decide whether this member may serve a backup now. `done` is called once, possibly before this returns.
 
         `done` gets None once the applied state has every write that was acknowledged before this call (ReadIndex, 6.4).
         Otherwise it gets the error. With `stale`, no quorum is asked, but the member still needs a readable store.
@@ -439,7 +442,7 @@ class Service:
         return self._state_machine.store.access
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """Whether a pool request belongs to another user, in the applied state. See `Store.is_request_of_another`."""
+        """Whether a request for a pool's resources belongs to another user. See `Store.is_request_of_another`."""
         return self._state_machine.store.is_request_of_another(request_id, user)
 
     def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
@@ -457,7 +460,7 @@ class Service:
         self._write_queue.on_dropped = self._proposed_writes.on_dropped = listener
 
     def report_write_latency(self, listener: Callable[[float], None]) -> None:
-        """Call `listener` for each entry of writes, with the latency of its oldest write in seconds."""
+        """Call `listener` for each log entry of client writes, with the latency of its oldest write in seconds."""
         self._proposed_writes.on_latency = listener
 
     def on_disk_checked(self, problem: str, *, takes_entries: bool) -> None:
@@ -506,7 +509,10 @@ class Service:
             self.watch_service.step()
 
     def _count_quota_use(self) -> None:
-        """Count some more keys towards the usage of a new quota. If the store is unreadable, the next tick retries."""
+        """Continue measuring how much of a newly set role quota the existing keys use, a few keys per call.
+
+        If the store is unreadable, the next tick retries.
+        """
         store = self._state_machine.store
         if self._state_machine.refusal is None and not store.is_applying:
             store.quota_use.step()
@@ -662,13 +668,14 @@ class Service:
         if self._pending_reads.pending_commands:
             self.run_queue.schedule(READ_ROUNDS)  # The index that the reads wait for may be applied now.
         if store.quota_use.uncounted:
-            # Counting starts at once, so that a new quota on a few keys applies to the next write.
+            # Measure the usage of a newly set role quota at once. If it covers only a few keys, it is then enforced
+            # for the very next write.
             self.run_queue.schedule(PORTIONS)
         if self._state_machine.watches.dirty:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
-            # All entries of earlier terms are applied. So the cluster's replicated time can continue from its stored
-            # value, by this leader's monotonic clock.
+            # All entries of earlier terms are applied. So the store has the latest value of the cluster's clock, which
+            # leaders write into each entry. This leader now advances that value by its own monotonic clock.
             self._clock_base_ms = store.clock_ms
             self._leader_since_ms = self.now_ms
             self._lessor.become_leader(raft.term, self.now_ms)
@@ -724,7 +731,7 @@ class Service:
         return self._redirects.not_leader_error()
 
     def _refusal_on_follower(self) -> RaftKVError | None:
-        """The error for a write or lease request; None if this member leads, has a store and is not stopping."""
+        """The error for a write or lease request; None if this member leads, has a usable store and is not stopping."""
         if self.is_closing:
             return self._redirects.shutting_down()
         if self._raft.role != LEADER:
@@ -785,9 +792,9 @@ class Service:
     def _propose_entries(self) -> None:
         """Propose queued writes, one log entry at a time.
 
-        Writes wait while ENTRIES_IN_FLIGHT_MAX entries are not applied yet, the store has too much uncommitted data, or
-        leadership is being transferred. Near the quota, large writes also wait until compaction has freed space
-        (space.py).
+        Writes wait while ENTRIES_IN_FLIGHT_MAX entries are not applied yet, the store has too much data that is not
+        on disk yet, or leadership is being transferred. Near the quota, large writes also wait until compaction has
+        freed space (space.py).
         """
         queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
         while (

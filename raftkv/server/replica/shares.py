@@ -1,8 +1,9 @@
 """The leader refuses writes that exceed a role's quota, or that take too large a part of a cluster-wide limit.
 
-These rules are checked before proposing, not when applying. So they hold in every store format, refused writes stay out
-of the log, and applying does not depend on usage that each member counts at its own pace. An admitted write counts as
-used until it is answered, so a burst cannot exceed a limit. A password that applying would discard is refused, too.
+These rules are checked before proposing, not when applying, because each member counts usage at its own pace and
+applying must be deterministic. This also works with every store format, and keeps refused writes out of the log.
+Writes in flight count against the limits, so a burst cannot exceed one. The leader also refuses a password change if
+applying it would discard the password.
 
 The errors are those for an exhausted cluster-wide limit, because all raftkv and etcd clients can handle them.
 """
@@ -32,18 +33,19 @@ A client marks a write as RESERVED if it must succeed despite an exhausted quota
 SHORT_LEASE_MS: Final = 60_000
 """A lease with at most this TTL is assumed to be for a lock.
 
-Some leases are kept free for writes that are marked RESERVED. Short leases may use half of those without the mark,
-because etcd clients and older clients cannot set it.
+A part of the cluster's `leases_max` is set aside for lease grants that the client flags as RESERVED. Short leases may
+use half of that part without the flag, because etcd clients and older clients cannot set it.
 """
 RESERVED_SHARE_PERCENT: Final = 85
-"""The percentage of the available leases that one user may hold when it sends RESERVED writes.
+"""The percentage of the available leases that one user may hold if it flags its grants as RESERVED (essential).
 
-It is below 100 - RESERVE_PERCENT, so that one user cannot take the leases that are kept for all users.
+RESERVE_PERCENT of `leases_max` is set aside for such grants by all users. This value is below 100 - RESERVE_PERCENT, so
+that one user alone cannot use up that part.
 """
 WIDE_SHARE_PERCENT: Final = 90
-"""The percentage of the available pool requests that one pool, or one tenant across all pools, may hold.
+"""Limits the requests for pool resources that one pool, or one tenant across all pools, may have.
 
-Here "available" means those that are unused, plus those that this pool or tenant already holds.
+It is a percentage of the unused part of the cluster's `pool_requests_max` plus what this pool or tenant already has.
 
 It is above SHARE_PERCENT, the limit for one tenant in one pool, so a tenant at that limit does not block the pool.
 """
@@ -65,7 +67,7 @@ class Shares:
     """On the leader, checks writes against the quotas of roles and each user's part of the cluster-wide limits."""
 
     def __init__(self) -> None:
-        # How much of each limit the admitted but unanswered writes may use. A key is (kind,) for the whole cluster,
+        # How much of each limit is set aside for the writes in flight. A key is (kind,) for the whole cluster,
         # (kind, "role", role) for a role, or (kind, holder) for a user, tenant or pool. `kind` names the limit.
         self._claimed = Tally()
 
@@ -182,8 +184,8 @@ class Shares:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
-        # A user's first pool request is admitted even if its pool or tenant is at its limit. For a client without a
-        # login, the tenant's first request is. Clients can invent tenant names to use this exemption repeatedly, so it
+        # A user's first pool request is admitted even if its pool or tenant is at its limit. Without a login, the
+        # exemption is for each tenant's first request. Clients could invent tenant names to use it repeatedly, so it
         # ends shortly before pool_requests_max is reached.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
         # The error names the user, tenant or pool with the most requests, because that one has to release some.

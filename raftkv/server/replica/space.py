@@ -1,8 +1,9 @@
 """Frees history before a store reaches its quota: the leader compacts it and throttles writes meanwhile.
 
-The members' stores differ in size, so the leader asks each member for its size. All members have the same history, so
-the leader measures that in its own store. Such a "compaction by size" is an ordinary COMPACT command, which every
-version applies. A minority of members that is fuller, or has a lower quota, causes no compaction, throttling or alarm.
+The stores differ in size, so the leader asks each member for its size. The history (old revisions) is the same on all
+members, so the leader measures it in its own store. To compact, it proposes an ordinary COMPACT command, which members
+of every version can apply. This is called a "compaction by size".
+A minority of members that is fuller, or has a lower quota, causes no compaction, throttling or alarm.
 Throttled writes wait in the leader's queue. Small writes and those that need no space overtake them.
 """
 
@@ -44,7 +45,7 @@ INTERVAL_MS: Final = 100  # The minimum time between two compactions, and betwee
 QUIET_INTERVAL_MS: Final = 1_000  # The time between two size queries while little is written.
 ASK_AFTER_BYTES: Final = 64 * KIB
 REPORT_AGE_MS_MAX: Final = 2_000
-STALL_MS_MAX: Final = 5_000  # A member whose compaction is stalled for longer does not slow the cluster.
+STALL_MS_MAX: Final = 5_000  # Writes are not throttled for a member whose compaction has stalled for longer than this.
 # Older versions do not report the progress of a compaction. The leader assumes that it takes them this long.
 OLDER_FREEING_MS: Final = 3_000
 NEWEST_REVISION_MS: Final = 3_000
@@ -66,7 +67,7 @@ class StoreSize(NamedTuple):
 
 @dataclass(slots=True)
 class _Member:
-    """The last reported size of a member. It also receives the answer to the size query."""
+    """Holds the store size that a member last reported, and receives that member's answers to size queries."""
 
     size: StoreSize | None = None
     asked_ms: Milliseconds = -REPORT_AGE_MS_MAX
@@ -130,7 +131,7 @@ class SpaceControl:
         self.takes_answers = True
         self.credit_bytes = UNLIMITED_BYTES  # The bytes that may still be proposed until the next tick.
         self.is_slowing = False  # While True, only writes that fit into `credit_bytes` are proposed.
-        # While True, this member raises no alarm, because history is about to be freed or a majority has room.
+        # While True, this member delays its no-space alarm: a compaction will soon free space, or a majority has room.
         self.delays_alarm = False
         self.compactions = 0
         self.slowed_ms: Milliseconds = 0
@@ -166,7 +167,7 @@ class SpaceControl:
                 member.progress_ms = now_ms
         sizes = [(self._others.get(node_id, self._own), self._sizes[node_id]) for node_id in self._emptiest_majority()]
 
-        # This list gets the `freed_revision` of each member whose store is so full that writes must be throttled.
+        # For each store that is so full that writes must be throttled: the revision up to which its history is freed.
         freed_revisions: list[Revision] = []
         free_bytes = UNLIMITED_BYTES
         any_gives_way = False
@@ -205,9 +206,9 @@ class SpaceControl:
         return has_quorum(self._raft.configuration, with_room - self._state_machine.store.full_members)
 
     def _emptiest_majority(self) -> list[NodeId]:
-        """The ids of the members whose size is known, without the fullest ones that a majority can do without.
+        """The ids of the members whose store size is known, emptiest first. The list is never empty.
 
-        The list is never empty.
+        The fullest members are left out, as long as the rest of the cluster still forms a majority.
         """
         sizes = self._sizes
         node_ids = sorted(sizes, key=lambda node_id: sizes[node_id].used_bytes / sizes[node_id].quota_bytes)
@@ -232,9 +233,9 @@ class SpaceControl:
         return True
 
     def _sizes_of_others(self, now_ms: Milliseconds) -> dict[NodeId, StoreSize]:
-        """The reported sizes of the other members, plus the bytes proposed since.
+        """Estimate each other member's store size: its last reported size plus the bytes proposed since then.
 
-        Also sends the queries that are due.
+        This also asks members for their size again when that is due.
         """
         node_ids = sorted(self._raft.configuration.members() - {self._raft.node_id})
         self._others = {node_id: self._others.get(node_id) or _Member() for node_id in node_ids}
@@ -271,13 +272,13 @@ class SpaceControl:
         if revision <= max(store.compact_revision, 1):
             return False
         if revision == store.revision and now_ms < self._revision_since_ms + NEWEST_REVISION_MS:
-            # The newest revision is spared for a while. A script that deletes keys and then compacts at that revision
-            # would fail if it were already compacted.
+            # Do not compact at the newest revision yet. A script may delete keys and then compact at that revision
+            # itself. Its request would fail if the leader had done so first.
             revision -= 1
             if revision <= max(store.compact_revision, 1):
-                # Only the spared revision is left to compact. A store below its quota can wait for the next write,
-                # which creates a newer revision. A store above its quota has to wait until the revision is no longer
-                # spared.
+                # Only the newest revision is left to compact, and it is too recent. A store below its quota needs no
+                # throttling, because the next write creates a newer revision. A store above its quota counts as about
+                # to shrink, because the revision is compacted once it is NEWEST_REVISION_MS old.
                 return _is_above(size, 100)
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:

@@ -1,7 +1,7 @@
 """Writes that members propose themselves.
 
-They create the cluster, publish the member's address, expire sessions, handle the deadlines of pools, compact history,
-and raise or clear the alarm of a store over its quota. Compaction that frees space near the quota is in space.py.
+They create the cluster, publish the member's address, expire sessions, handle the deadlines in resource pools, compact
+history, and raise or clear the alarm of a store over its quota. Compaction to free space near the quota is in space.py.
 """
 
 from collections import deque
@@ -40,7 +40,7 @@ class AutoCompaction:
         self._samples: deque[tuple[Milliseconds, Revision]] = deque(maxlen=SAMPLES_PER_AGE + 2)
 
     def record(self, clock_ms: Milliseconds, revision: Revision) -> None:
-        """Record the revision reached at this replicated time, if the last sample is old enough."""
+        """Record that the store had `revision` at `clock_ms` on the cluster's clock, unless the last sample is new."""
         samples = self._samples
         if not samples or clock_ms - samples[-1][0] >= self._interval_ms:
             samples.append((clock_ms, revision))
@@ -151,7 +151,7 @@ class SystemProposals:
 
     @property
     def is_published(self) -> bool:
-        """Whether the store has this member's current name, incarnation, addresses, version and priority."""
+        """Whether the store has this member's current name, data directory id, addresses, version and priority."""
         node_id, *own = self._own_record()
         for member in self._state_machine.store.members():
             if member["id"] == node_id:

@@ -77,13 +77,14 @@ class WatchService:
         self._hub = hub
         self._deadline = deadline
         self._schedule = schedule
-        self._next_openings: list[_Opening] = []  # Watches and waits that start after the next barrier read.
+        self._next_openings: list[_Opening] = []  # These watches and waits start after the next linearizable read.
         self._is_barrier_pending = False
-        # True if the pending barrier read has all of BARRIER_TIMEOUT_MS. Only then does its timeout show that this
-        # member is behind the others.
+        # True unless a client's deadline has shortened the timeout of the pending linearizable read. Only a read that
+        # times out after the full BARRIER_TIMEOUT_MS shows that this member is behind the others.
         self._has_full_timeout = False
         self._next_barrier_ms: Milliseconds = 0
-        # Watches and waits whose barrier read has succeeded. Each call of `step` starts a limited number of them.
+        # Watches and waits that may start, because a linearizable read has shown that this member is up to date. Each
+        # call of `step` starts a limited number of them.
         self.openings: deque[_Opening] = deque()
         self._submit_reads = submit_reads
         self._waits_max = limits.waits_max

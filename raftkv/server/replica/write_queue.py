@@ -14,18 +14,18 @@ from raftkv.wire.commands import Answer
 OnDropped = Callable[[Group, RaftKVError], None]
 """Called for each group of writes that is refused or given up, with the error that its client gets."""
 
-# A queued write may be refused if fewer than this many commit latencies are left before its deadline. The margin is
-# needed because the latency is the fastest of the recent entries, and the next entry may be slower.
+# A queued write may be refused if the time until its deadline is less than this many times the commit latency. The
+# margin is needed because that latency is the minimum over recent entries, and the next entry may be slower.
 COMMIT_LATENCIES_LEFT_MIN: Final = 4
 SMALLEST_SHARE_DIVISOR: Final = 16
-"""Small writes may be added to a full entry. Together they may take `entry_bytes_max` divided by this."""
+"""Small writes may skip the queue and join a full log entry, up to a total of `entry_bytes_max` divided by this."""
 SMALLEST_GROUPS_AMONG: Final = 2_048
-"""The search for the smallest writes covers only this many queued groups, so that it does not block the loop."""
+"""The search for the smallest writes covers only this many queued batches, so that it does not block the loop."""
 _size_of: Final = attrgetter("size_bytes")
 
 
 class WriteQueue:
-    """Writes that wait for the leader's next log entry. A group leaves the queue with `pop_entry` or with an error.
+    """Writes that wait for the leader's next log entry. A batch leaves the queue by `pop_entry` or with an error.
 
     Under overload, strict FIFO order would serve no write in time. Each would reach the front with almost no time left,
     be committed after its deadline, and be retried. So the queue refuses a write that has spent most of its time
@@ -190,8 +190,8 @@ def _ignore(group: Group, error: RaftKVError) -> None:
     pass
 
 
-# The commit latency is the minimum of this many recent samples. One disk stall delays all entries in flight. With more
-# samples than such entries, a single stall does not raise the minimum.
+# The commit latency is estimated as the minimum over this many recent entries. The number is larger than the number of
+# entries in flight, so that one disk stall, which delays all of those, does not raise the estimate.
 LATENCIES_KEPT: Final = 8
 
 
@@ -273,7 +273,7 @@ class ProposedWrites:
         if not late:
             return
         self._refuse(late, DeadlineExceeded("the write was not committed in time", may_have_happened=True))
-        for group in late:  # The group keeps its place in the entry, because answers are matched to groups by position.
+        for group in late:  # The batch stays in the list, because answers are matched to batches by position.
             group.sink, group.deadline_ms = NOBODY, NEVER_MS
 
     def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:

@@ -1,11 +1,11 @@
 """Backups: a copy of the store that a client downloads in chunks.
 
-All applied entries are committed first, so a backup has everything that this member had applied when it was opened.
+The store is flushed to disk first, so a backup has everything that this member had applied when the backup was opened.
 Service.confirm_backup decides beforehand whether that is recent enough. The file is unlinked before the download, so it
-disappears when it is closed or the process crashes. An idle backup is closed, and its copy is stopped.
+disappears when it is closed or the process crashes. An idle backup is closed, even while it is still being made.
 
-An alert watches the age of the last backup. A backup counts for it once the client confirms that it has saved the file.
-etcd clients and raftkv clients up to 0.4.0 cannot confirm, so their backups count when the last chunk is sent.
+For monitoring, the member records the time of the last backup when a client confirms that it has saved the file.
+etcd clients and raftkv clients up to 0.4.0 cannot confirm, so their time is recorded when the last chunk is sent.
 """
 
 import asyncio
@@ -33,7 +33,8 @@ log = logging.getLogger("raftkv.backups")
 
 OPEN_MAX: Final = 2
 IDLE_SECONDS_MAX: Final = 60.0
-# The idle timeout while the client is connected. It is long because the client's own output may be blocked.
+# The idle timeout while the client is connected. It is long because a client may block while writing the backup to a
+# slow pipe or disk.
 CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0
 COPYING_IDLE_SECONDS_MAX: Final = 15.0  # The idle timeout is shorter during the copy, which loads the disk.
 PROGRESS_SECONDS: Final = 0.5
@@ -45,9 +46,9 @@ Done = Callable[[Answer], None]
 
 
 class _Copy:
-    """One copy of the store.
+    """The task of copying the store to a file for one backup.
 
-    Snapshots and defragmentation copy in the same thread. Stopping this copy must not interrupt their copies.
+    The same thread also copies the store for snapshots and defragmentation. `stop` must not interrupt those tasks.
     """
 
     def __init__(self, path: Path) -> None:
@@ -125,9 +126,10 @@ class Backups:
 
     @property
     def last_at(self) -> float:
-        """The Unix time at which the last non-stale backup was saved; 0 if there was none.
+        """The Unix time at which a client last saved a backup; 0 if there was none.
 
-        It is stored as the modification time of an empty file.
+        A backup taken without confirming that this member is up to date does not count. The time is stored as the
+        modification time of an empty file.
         """
         try:
             return self._last.stat().st_mtime
@@ -202,7 +204,7 @@ class Backups:
                 self._last.touch()
 
     def close(self, backup_id: int, reason: RaftKVError | None = None) -> None:
-        """Close a backup, and stop its copy. Does nothing if it is not open. Pending requests fail with `reason`."""
+        """Close a backup if it is open, and stop copying the store for it. Pending requests fail with `reason`."""
         backup = self._open.pop(backup_id, None)
         if backup is None:
             return
@@ -214,7 +216,7 @@ class Backups:
             log.info("stopped the copy for a backup: %s", reason or "its client does not wait for it any more")
             backup.making.cancel()
             backup.copy.stop(self._loop)
-            # The copy may be too far along to stop. The thread runs this deletion after the copy has ended.
+            # Copying may finish anyway and leave a file. The thread that copies deletes it afterwards.
             self._storage.snapshot_thread.submit(backup.copy.path.unlink, missing_ok=True)
         # Pending reads fail too, because a closed reader never completes them.
         unanswered, backup.waiting = backup.waiting + backup.reading, []
