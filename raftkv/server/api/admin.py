@@ -1,4 +1,4 @@
-"""Requests to one member itself: status, members, leadership, backups, defragmentation.
+"""Handles a member's admin requests: status, members, leadership, backups, defragmentation.
 
 None of them is on the hot path.
 
@@ -60,7 +60,8 @@ def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
     operation = request.command[0]
     if operation in audit.AUDITED:
         request = request._replace(done=partial(_audit_and_answer, request))
-    # A ping reveals nothing. While this member has no store, nobody can log in, and the status has only public fields.
+    # A ping needs no login, because it reveals nothing. The status needs none while this member's store is damaged or
+    # not filled yet: logins cannot be checked then, and the status has only public fields.
     is_public = operation == PING or (operation == STATUS and api.service.no_store is not None)
     if api.service.access.is_on and not is_public:
         try:
@@ -148,7 +149,10 @@ def _await_copy(
     *,
     reports_progress: bool,
 ) -> None:
-    """Answer the request when the store is copied, or with the next report of progress."""
+    """Answer a backup request when the copy of the store is complete.
+
+    With `reports_progress`, the next progress report of the copy also counts as an answer.
+    """
 
     api.backups.note_client(backup_id, request.is_disconnected)
 

@@ -23,8 +23,8 @@ from raftkv.wire.lock_break import broken_hold
 class Row(NamedTuple):
     """What the audit line of one operation shows.
 
-    `subject` is the position in the command of the object that is acted on; 0 if there is none. `details` has the
-    positions of further items, by their names in the line.
+    A command is a list. `subject` is the index of the item that the command acts on, such as a user name, or 0 if there
+    is none. `details` maps each further field of the audit line to the index of its value.
     """
 
     action: str
@@ -98,7 +98,7 @@ _answered: Final[OrderedDict[tuple[bytes, int], int]] = OrderedDict()
 
 
 def begin(service: Service, command: Command, caller: Caller, session: bytes | None = None) -> OnAnswer | None:
-    """The function to call with the answer to a valid command; None if the command gets no audit line."""
+    """Return a callback that takes the answer to this valid command and writes its audit line; None for no line."""
     operation = command[0]
     if operation not in AUDITED or caller.user == MEMBER_USER:
         return None
@@ -185,7 +185,7 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
 
 
 def _plain(item: Any) -> Any:
-    """Convert an item to a JSON value of limited size. The request of a refused client can be huge."""
+    """Convert an item to a JSON value of limited size. A refused request is audited too, and can be huge."""
     items_left = _ITEMS_SHOWN_MAX
 
     def convert(item: Any, depth: int) -> Any:

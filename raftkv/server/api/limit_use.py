@@ -7,8 +7,8 @@ from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import SHARE_PERCENT, Tally
 
-# A limit is reported once this percentage of it is in use. It is also the lowest usage at which a single user can be
-# refused for taking too much of the limit (store/tally.py).
+# A limit is reported as nearly used up once this percentage of it is in use. From the same percentage on, the store may
+# refuse a user who holds too much of a limit that all users share (store/tally.py).
 NOTICE_PERCENT: Final = SHARE_PERCENT
 ROLES_SHOWN_MAX: Final = 10
 

@@ -1,6 +1,6 @@
 """A member's in-process API, used by its protocols, the console and job maintenance. It depends on no protocol.
 
-admin.py carries out the admin requests on it, such as status and backups. An EventWaiter waits for changes of keys.
+Admin requests, such as status and backups, are in admin.py. Waiting for changes of keys is in event_waiter.py.
 """
 
 from typing import Any, Callable, Final, Sequence
@@ -31,7 +31,7 @@ class LocalApi:
     """The interface through which code in the server process uses the member. It runs in the event loop's thread."""
 
     def __init__(self, member: Member, view: MemberStatusView, usage: Usage, request_timeout_ms: Milliseconds) -> None:
-        """`request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one."""
+        """`request_timeout_ms` limits how long `execute` waits for an answer. A client may set a shorter timeout."""
         self._member = member
         self.cluster_name = member.cluster_name
         self.service = member.service
@@ -47,7 +47,7 @@ class LocalApi:
 
     @property
     def limits(self) -> Limits:
-        """The current limits. Where the client protocols differ, this has the most permissive value.
+        """The current limits. If a limit differs between the client protocols, this has its most permissive value.
 
         A protocol with a stricter limit checks that limit itself.
         """

@@ -27,16 +27,16 @@ log = logging.getLogger("raftkv.reports")
 
 FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers", "ranges"  # The kinds of reports.
 
-# `collect` waits this long for the other members. For a member that has not answered by then, it returns the last
-# report.
+# `collect` waits this long for the reports of the other members. If a member has not answered by then, its previous
+# report is used.
 PATIENCE_S: Final = 0.2
-# `collect` waits this long instead if some member's last report is missing or older than REPORT_AGE_S_MAX.
+# `collect` waits this long, not PATIENCE_S, if some member's last report is missing or older than REPORT_AGE_S_MAX.
 FIRST_PATIENCE_S: Final = 0.7
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
-WRITERS_MAX: Final = 100  # The most writers in one report.
-# Only ranges with at least this many keys are reported to other members, which then sort them in advance. A shorter
-# range can be sorted on demand in some tens of milliseconds.
+WRITERS_MAX: Final = 100  # A report has the write rates of at most this many clients.
+# Members tell each other which key ranges their clients list by create revision, so that all can sort them in advance.
+# A range with fewer keys than this is not reported, because sorting it on demand takes only tens of milliseconds.
 LONG_RANGE_KEYS: Final = 10_000
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
 _SILENT: Final = "it is connected, but does not react"

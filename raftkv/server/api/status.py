@@ -79,7 +79,7 @@ class HealthCheckStats:
 BUSY_POLL_S = 0.01
 READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
-READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
+READY_LAG_ENTRIES_MAX = 1_000  # A follower that lags more is not ready, because its data is outdated.
 
 # These status fields are public: the handshake reply (Hello) and /metrics reveal them without a login. None of them
 # describes the store.
@@ -102,7 +102,7 @@ def _without_details(error: str) -> str:
 
 
 class MemberStatusView:
-    """A read-only view of a member. Every call is answered from memory, except those that read the store."""
+    """A read-only view of a member. Its methods answer from memory; only a few of them read the store on disk."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -134,7 +134,7 @@ class MemberStatusView:
 
     @property
     def _cluster_id(self) -> int:
-        """The cluster id, which is known even without a store. It is 0 until this member first learns it."""
+        """The cluster id, which stays known if the store is lost. It is 0 until this member first learns it."""
         return self._storage.store.cluster_id or self._member.membership.cluster_id
 
     def refusal_without_store(self) -> RaftKVError | None:
@@ -164,7 +164,7 @@ class MemberStatusView:
         return (await self._readable_store()).list_keys(start, KEYS_LISTED_MAX)
 
     async def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
-        """The key's latest changes as (revision, record), newest first. The record is None for a deletion."""
+        """The key's latest changes as (revision, encoded key-value), newest first. A deletion has None instead."""
         return (await self._readable_store()).events_of(key, events_max)
 
     async def has_key(self, key: bytes) -> bool:
@@ -198,8 +198,9 @@ class MemberStatusView:
             near = near_limits(self._storage.store, shows_names=shows_names)
             return status | {"near_limits": near} if near else status
         errors = status["errors"]
-        # Without a store nobody can log in, so the status is public and omits error details. The exception is a new
-        # cluster before its first election: it has no users yet, and only the details explain why it has no leader.
+        # This member's store is damaged or not filled yet, so it cannot check logins. The status is then public and
+        # omits error details. The exception is a new cluster before its first election: it has no users yet, and only
+        # the details explain why it has no leader.
         if no_store is not NoStore.FOUNDING or self.knows_leader:
             errors = list(dict.fromkeys(map(_without_details, errors)))
         return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
@@ -257,9 +258,10 @@ class MemberStatusView:
         return limit_conflicts(self._limits, self._member.config.given_limits, self._service.limits_in_force.native)
 
     def _lacks(self) -> str:
-        """Which data this member lacks: "entries", "store" or "".
+        """Which data this member still has to receive: "entries" (of the Raft log), "store", or "" for none.
 
-        A member that rebuilds its store from a damaged log reports "entries", because it waits for the lost entries.
+        A member may be rebuilding its store from a log that has lost entries. It then reports "entries", because the
+        rebuild waits for them.
         """
         if self._raft.lacks_before and not self._raft.lacks_store:
             return "entries"

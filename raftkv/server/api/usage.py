@@ -1,6 +1,6 @@
-"""Which prefixes use the space of this member's store, and who writes the most: for doctor, console and metrics.
+"""Tells `raftkv doctor`, the console and /metrics which key prefixes take the most space, and who writes the most.
 
-The store is counted in the background, and only when somebody asks. Nothing here is replicated.
+The store is scanned in the background, and only on request. Nothing here is replicated.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raftkv.wire.identity import Caller
 log = logging.getLogger("raftkv.usage")
 
 ROWS_MAX: Final = 10  # A report lists at most this many prefixes, and this many writers.
-# More prefixes are kept than shown, because a user sees only those it may read, and they may not be the largest.
+# A scan keeps more prefixes than a report shows, because the user may lack permission to read the largest ones.
 PREFIXES_KEPT: Final = 100
 STEP_PAUSE_S: Final = 0.002
 # A report waits this long for a running scan of the store. Then it uses the previous result, or the partial result if
@@ -49,7 +49,7 @@ class Usage:
         self._compactions_logged = 0
 
     def tick(self) -> None:
-        """Update the write rates, and log compactions forced by the storage quota. Call it several times a second."""
+        """Update the write rates, and warn if the storage quota forced a compaction. Call it several times a second."""
         service, store = self._member.service, self._member.storage.store
         service.writers.tick(self._loop.time())
         compactions = service.space.compactions - self._compactions_logged
@@ -105,7 +105,7 @@ class Usage:
         self._count_unless_recent(*REUSE_FOR_METRICS)
 
     def is_root(self, caller: Caller) -> bool:
-        """Whether the caller may see all names. While authentication is off, everybody may."""
+        """Whether the caller has root rights, and so may see all names. Without authentication, everybody has them."""
         return self._may(caller, builders.compact(1))
 
     def _may_read(self, caller: Caller, prefix: bytes) -> bool:
@@ -117,7 +117,7 @@ class Usage:
             service.access.check(command, *caller)
         except RaftKVError:
             return False
-        # A member without a store cannot know whether authentication is on, so it denies access.
+        # The store says whether authentication is on. While the store is damaged or not filled yet, access is denied.
         return service.no_store is None
 
     def _count_unless_recent(self, seconds: float, durations: int) -> None:

@@ -49,7 +49,7 @@ class DaemonConfig:
     listen_metrics: tuple[str, ...]  # empty when it was not given
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
     join: tuple[str, ...]  # client addresses; empty when it was not given
-    found_without: tuple[str, ...]  # The initial members that bootstrapping the cluster does not wait for.
+    found_without: tuple[str, ...]  # The cluster is bootstrapped without waiting for these initial members.
     join_user: str | None = field(repr=False)
     cert_file: str | None
     key_file: str | None
@@ -110,7 +110,7 @@ def add_arguments(parser: "argparse.ArgumentParser") -> None:
 def load_config(
     flags: Mapping[str, Any], environment: Mapping[str, str], *, directory: Path | None = None
 ) -> DaemonConfig:
-    """Read all settings. Raises ConfigError with one line.
+    """Read all settings. Raises ConfigError with a one-line message.
 
     `flags` is vars() of the parsed arguments (None: not given). `directory` is searched for raftkv.toml.
     """
@@ -146,7 +146,7 @@ def limits_in(environment: Mapping[str, str]) -> dict[str, int]:
 
 
 def ignored_etcd_variables(environment: Mapping[str, str]) -> list[str]:
-    """The names of the variables that would configure an etcd server. Their values may be passwords."""
+    """The environment variables that would configure etcd. Only names are returned, as values may be passwords."""
     return sorted(
         name
         for name, value in environment.items()
@@ -206,7 +206,8 @@ def _read_file(path: Path, source: str) -> dict[str, _Given]:
 def _read_environment(environment: Mapping[str, str]) -> dict[str, _Given]:
     """Settings from the environment. An empty variable counts as unset, because docker-compose creates such variables.
 
-    Unknown variables that begin with RAFTKV_ are ignored: the command line and orchestrators have their own.
+    Unknown RAFTKV_* variables are ignored, because clients and orchestrators use that prefix too (RAFTKV_ENDPOINTS).
+    Only a misnamed limit raises ConfigError.
     """
     variables = {setting.variable: setting.name for setting in SETTINGS}
     for variable in environment:

@@ -31,7 +31,10 @@ LIMITS_PREFIX: Final = "limits."
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting. `name` is its key in the TOML file; its flag and variable follow from it. Limits have no flags."""
+    """One setting. `name` is its key in the TOML file.
+
+    The command-line flag and the environment variable are derived from `name`. Settings under [limits] have no flag.
+    """
 
     name: str
     read: Callable[[Any], Any]
@@ -66,7 +69,7 @@ class Setting:
 
     @property
     def flag(self) -> str:
-        """The name in messages: --heartbeat-ms, or the plain name for a limit, which has no flag."""
+        """The setting's flag for messages, such as --heartbeat-ms. A limit has no flag, so its name is returned."""
         return self.name if self.is_limit else "--" + self.name.replace("_", "-")
 
     @property

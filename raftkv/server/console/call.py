@@ -52,7 +52,7 @@ class RouteCall:
 
     @property
     def after(self) -> bytes:
-        """The cursor from `next` of the previous page; empty for the first page. Raises InvalidRequest."""
+        """The cursor that the previous page returned as `next`; empty for the first page. Raises InvalidRequest."""
         return from_id(self.query.get("after", ""))
 
     def time_of(self, revision: Revision) -> float | None:
@@ -78,7 +78,7 @@ def may_read(service: Service, caller: Caller, key: bytes, range_end: bytes = b"
 
 
 def page(items: Iterable[Json], following: bytes | None, total: int | None) -> Json:
-    """The answer of a list. `following`: where the next page starts; None at the end."""
+    """The JSON for one page of a list. `following` is where the next page starts, or None on the last page."""
     return {"items": list(items), "next": None if following is None else to_id(following), "total": total}
 
 

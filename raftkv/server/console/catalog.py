@@ -32,8 +32,8 @@ IDLE_S: Final = 120.0  # The names are kept for this long after the last request
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
-# The first read of the keys attached to a lease fetches only this many. That is enough to see whether they are the keys
-# of a queue's finished jobs. Those can be numerous, so the scan skips them.
+# The scan for locks first reads only this many keys of each lease. That is enough to recognize a lease that holds a
+# queue's finished jobs. Such a lease can have very many keys, so the scan skips them.
 FIRST_KEYS: Final = 8
 
 # This matches the last path segment of a lock holder's or waiter's key: the lease id, a random number, and a suffix
@@ -43,8 +43,8 @@ _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 # This matches the prefix of a queue worker's keys, which otherwise look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-# Each queue has the keys NAME/bell (which wakes its workers) and NAME/n. The keys of a queue's workers look like lock
-# keys. If NAME/bell exists, the catalog knows that they are not.
+# A queue is recognized by its keys NAME/bell (which wakes its workers) and NAME/n. The keys of its workers look like
+# lock keys, so the catalog checks for NAME/bell before it lists them as a lock.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # This matches the key that registers a worker or marks a machine as drained (jobs/worker/). Such a key reveals a queue
 # even if that queue has never had a job.
@@ -79,7 +79,7 @@ class Catalog:
         self._bells: set[bytes] = set()
         self._locks: list[Name] = []
         self._queues: list[Name] = []
-        self._machine_keys: dict[bytes, Name] = {}  # The queue of each key of a worker or a drained machine.
+        self._machine_keys: dict[bytes, Name] = {}  # Maps the key of a worker or a drained machine to its queue.
         self._revision: Revision = 0  # The names reflect at least this revision.
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
@@ -223,10 +223,10 @@ class Catalog:
             await asyncio.sleep(0)
 
     async def _behind_large_table(self, start: bytes, following: bytes) -> bytes:
-        """The key at which the search continues after the page from `start` up to `following`.
+        """The key at which the scan continues, after it has read the keys from `start` up to `following`.
 
-        A queue has one key per job below some prefixes ("tables"). If one table has filled the page, its remaining keys
-        are skipped, so that the search does not slow down with the number of jobs.
+        A queue has prefixes ("tables") with one key per job. If all the keys just read are in one table, the rest of
+        that table is skipped, so that the scan does not slow down with the number of jobs.
         """
         return await behind_large_table(start, following, self._api.view.has_key) or following
 

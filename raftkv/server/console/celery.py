@@ -1,4 +1,4 @@
-"""The queues of Celery: their lengths, their oldest messages, and which worker has held which message since when."""
+"""Console routes for Celery queues: their lengths, their oldest messages, and the messages that workers hold."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""The cluster: its members, what is wrong with it, and the charts of the last minutes."""
+"""Console routes for the cluster: its members, its problems, and charts of the last minutes."""
 
 import re
 import time
@@ -13,8 +13,8 @@ from raftkv.server.console.call import Json, RouteCall, readable
 from raftkv.server.member.recent import STEP_S, STEPS_KEPT
 from raftkv.wire.protocol import MEMBERS, STATUS
 
-# This extracts the first `command` in backticks from the advice of `raftkv doctor`. A command after an "if" is
-# conditional and does not match.
+# This extracts the first shell command in backticks from the advice of `raftkv doctor`. It does not match if the word
+# "if" comes before the command, because such advice does not always apply.
 _COMMAND: Final = re.compile(r"(?:(?!\b[Ii]f\b)[^`])*`([^`]+)`")
 SERIES: Final = ("writes", "reads", "write_ms", "fsync_ms")
 _SECONDS_MAX: Final = STEP_S * STEPS_KEPT

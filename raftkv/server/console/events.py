@@ -130,7 +130,7 @@ class _SubjectChanges:
             if self._unreadable_keys < KEYS_MAX:
                 return
             self._message = _LOST
-        # One message per interval is enough, so the listener is removed until the next `take`.
+        # A message is now pending, and further changes would add nothing. So stop listening until `take` collects it.
         self._console.catalog.remove_listener(self._subject, self._on_change)
 
     def take(self) -> bytes:

@@ -25,7 +25,7 @@ _CONTENT_TYPES: Final = {
 
 
 def file_response(request: web.BaseRequest) -> web.Response:
-    """The file that the path names. The browser asks each time whether it has changed."""
+    """Serve the static file at the request's path. The browser must revalidate its cached copy on every use."""
     if request.method not in ("GET", "HEAD"):
         return method_response(request, ["GET", "HEAD"])
     if request.path == _FOLDER:

@@ -15,7 +15,7 @@ DAYS_MAX: Final = 366
 
 
 async def show(call: RouteCall) -> Json:
-    """The ranking of the tenants and the sums of each day, from `days` days ago until today."""
+    """The resources that jobs used in the last `days` days and today: tenants ranked by usage, and daily totals."""
     text = call.query.get("days", str(DAYS))
     if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text) <= DAYS_MAX):
         raise InvalidRequest(f"days must be a number from 0 to {DAYS_MAX}, not {text!r}")

@@ -1,4 +1,4 @@
-"""Job queues: their jobs by state, why one of them waits, and what can be done with it.
+"""Console routes for job queues: they list jobs by state, explain why a job waits, and cancel, retry or release it.
 
 A plain queue (`kv.queue`) holds items instead of jobs (queue_items.py). Both kinds of queue appear in one list, and use
 the same routes.
@@ -53,7 +53,7 @@ from raftkv.wire.commands import Command, prefix_range_end
 
 DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
-BY_ORDER: Final = b"order "  # A cursor with this prefix holds the order number of a job instead of a revision.
+BY_ORDER: Final = b"order "  # A page cursor with this prefix holds a job's submission number, not a revision.
 PAYLOAD_LISTED: Final = 120
 # While the browser follows a job's log, one answer has at most this much new output. The browser polls every two
 # seconds.
@@ -206,7 +206,7 @@ class _Page:
 
     def add(self, document: KeyValue) -> None:
         """Add the job stored in this key-value if it matches the state filter and the search."""
-        # A job in the wanted state contains the state's name. Testing for it avoids unpacking most documents.
+        # An encoded job contains the name of its state. Searching the bytes for that name avoids decoding most jobs.
         may_be_wanted = self.state is None or self.state.encode() in document.value
         self.add_job(_unpack(document) if may_be_wanted else None)
 
@@ -248,7 +248,7 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
 
 
 def _cursor(number: bytes) -> int:
-    """The revision or order number at which the previous page ended; 0 for the first page. Raises InvalidRequest."""
+    """Parse a number of the cursor that marks the end of the previous page; 0 if empty. Raises InvalidRequest."""
     if not (number.isdigit() or not number) or len(number) > 18:
         raise InvalidRequest("after must be the next of a page of jobs")
     return int(number or 0)
@@ -286,8 +286,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # This read is deliberately not in a transaction. The member builds its index by create revision in steps. If
-        # the store changed meanwhile, a transaction would have to sort all jobs in one step.
+        # For a plain read, the member sorts the jobs by create revision in small steps. A transaction is avoided: if
+        # the store changed during those steps, it would have to sort all jobs again in one long, blocking step.
         return range_result(await call.kv._read(wanted, False, None))
 
     async def read_newest(limit: int, before: int) -> RangeResult:
@@ -298,16 +298,17 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
             raise TimeoutError
         return documents
 
-    # Jobs submitted in one batch share a create revision. The whole batch must be read to sort them by their order
-    # numbers. If a page ends within a batch, the next page reads that revision again.
+    # Jobs submitted in one batch share a create revision. The whole batch must be read to sort them by their `order`
+    # field. If a page ends within a batch, the next page reads that revision again.
     before = created + 1 if last_order else created
     while True:
         limit = min(found.limit, DOCUMENTS_READ) + 1
         documents = await read_newest(limit, before)
         if documents.more and not _complete_revisions(documents):
             documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        # Even the larger read may end within its first revision. That happens only if another program has created more
-        # keys in one revision than a batch of jobs can have. The partial revision is then used as it is.
+        # Even the read with the larger limit may return only some of the keys of a single create revision. That happens
+        # only if another program has created more keys in one revision than a batch of jobs can have. The keys that
+        # were read are then used anyway.
         complete = _complete_revisions(documents) or documents.kvs
         places = {(each.create_revision, order_of(each)): each for each in complete}
         for place in sorted(places, reverse=True):
@@ -321,9 +322,9 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
 
 
 def _complete_revisions(documents: RangeResult) -> Sequence[KeyValue]:
-    """The job documents of those create revisions that were read completely.
+    """The jobs from a read sorted by create revision, without a last revision that may be incomplete.
 
-    If the read stopped at its limit, documents of its last revision may be missing, so that revision is dropped.
+    Several jobs can share a create revision. A read that stopped at its limit may have returned only some of them.
     """
     if not documents.more:
         return documents.kvs

@@ -17,8 +17,8 @@ PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
 # A page ends early once its values add up to this size. The values are read only to show their sizes.
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-# After skipping a folder, only this many keys are read. The next key probably starts another folder, which makes the
-# rest of the read useless.
+# A listing shows keys with a common prefix as one folder, and skips them. The read after a folder fetches only this
+# many keys, because its first key probably starts another folder, whose keys would be skipped too.
 FOLDER_KEYS: Final = 4
 
 

@@ -2,7 +2,7 @@
 
 An election is stored as a lock: the holder is the leader, and the lock's owner text is the value that the leader
 proclaims. Clients of version 0.1 do not mark election keys with a suffix, so their elections are shown as locks until a
-leader proclaims a new value. A gate barrier is not listed, because it is a single key that looks like any other.
+leader proclaims a new value. A simple (not double) barrier is not listed, because its one key looks like any other.
 """
 
 import asyncio
@@ -48,7 +48,10 @@ async def list_(call: RouteCall) -> Json:
 
 
 def count_names(call: RouteCall, what: str) -> int | None:
-    """The number of locks (LOCKS) or queues (JOBS); None for a search, or if the user may not read all keys."""
+    """The total number of locks (`what` is LOCKS) or queues (JOBS).
+
+    Returns None if the request has a search filter, or if the user may not read all keys.
+    """
     is_open = may_read(call.console.api.service, call.caller, *ALL_KEYS)
     return call.console.catalog.count(what) if is_open and not call.query.get("search") else None
 

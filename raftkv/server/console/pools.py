@@ -61,10 +61,10 @@ async def show(call: RouteCall, pool_id: str) -> Json:
 
 
 async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
-    """Add the tenant's fair-share figures and the latest start time to at most EXPLAINED_MAX waiting requests.
+    """Fetch the time by which each waiting request will start at the latest, for at most EXPLAINED_MAX requests.
 
-    The pool's list of requests lacks these details, so they are fetched per request. The first request of each tenant
-    is fetched first, and only it gets the fair-share figures.
+    The pool's list of requests lacks this detail, so each request needs its own call. The first request of each tenant
+    is handled before the others, and also gets the tenant's fair-share figures.
     """
     firsts: dict[str, PoolRequest] = {}
     for request in waiting:

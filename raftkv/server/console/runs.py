@@ -37,7 +37,7 @@ async def show(call: RouteCall, run_id: str) -> Json:
 
 
 async def _since(call: RouteCall, run: RendezvousRun) -> float | None:
-    """The Unix time at which the round began. For torchrun and torchft, it is the time at which the job began."""
+    """The Unix time at which the run's rendezvous round began; for torchrun and torchft, when the whole job began."""
     if run.kind == TORCHRUN:
         key = STATE_PREFIX + run.run.encode()
     else:

@@ -1,9 +1,10 @@
 """Identifies the user of a request by the login cookie, and prevents cross-site request forgery (CSRF).
 
 A logged-in browser's cookie is a token of the etcd API, so the login is valid on every member. Other browsers get a
-random cookie. A request that changes data must carry the change token, a CSRF token derived from the cookie. Pages of
-other origins can read neither. Scripts that send an Authorization header need no change token. But a browser also sends
-that header after a login at /status, so a change is always refused if Sec-Fetch-Site shows another origin.
+random cookie. A request that changes data must carry a CSRF token (`change_token`) derived from the cookie. Pages of
+other origins can read neither the cookie nor that token. A script that sends an Authorization header needs no CSRF
+token. A browser also sends that header by itself after a login at /status, which a forged request could exploit. So a
+change is always refused if Sec-Fetch-Site shows another origin.
 """
 
 import secrets

@@ -1,4 +1,4 @@
-"""What all requests to the console of one member share: the catalog, the open event streams, and slow reads."""
+"""State shared by a member's console requests: lock and queue names, event streams, and slow reads in progress."""
 
 import asyncio
 from collections import Counter

@@ -1,8 +1,8 @@
 """Console routes for worker machines: their resources, their jobs, and whether they are drained or set aside.
 
 A queue sets a machine aside (gives it no jobs) after repeated failures. Each queue knows only its own workers, so a
-machine's row combines the queues that the user may read. The machine's state also covers its other queues, which
-`raftkv job work` lists in the record of resources that it publishes.
+machine's row combines the data of all queues that the user may read. The state shown for a machine also takes its other
+queues into account. Their names come from the record that `raftkv job work` publishes about the machine.
 """
 
 import asyncio

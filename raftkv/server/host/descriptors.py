@@ -1,6 +1,6 @@
 """File descriptors: the limit is raised at startup, and some are reserved for the log, the store and the peers.
 
-Without a descriptor the log could not begin its next segment. So the member refuses clients before that happens.
+If descriptors ran out, the Raft log could not open its next segment file. So the member refuses clients before that.
 """
 
 import logging

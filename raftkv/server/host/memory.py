@@ -15,7 +15,7 @@ log = logging.getLogger("raftkv.memory")
 CONNECTION_BYTES: Final = 8 * 1024  # The measured memory of one open client connection.
 FREED_BYTES_MIN: Final = 32 * 1024 * 1024
 INTERVAL_SECONDS: Final = 10.0
-# Trim at least this often, because steady writes also fragment the heap as old log entries are freed.
+# malloc_trim is called at least this often, because steady writes also fragment the heap as old log entries are freed.
 INTERVAL_SECONDS_MAX: Final = 600.0
 
 
