@@ -35,7 +35,7 @@ class Standby:
         """Refuse requests with this reason from now on, and report it to systemd."""
         if reason != self._reason:
             self._reason = reason
-            # `systemctl start` blocks until it gets READY=1. Without it, the operator's shell would hang.
+            # READY=1 is sent although no member runs yet, because `systemctl start` would otherwise keep blocking.
             notify(f"READY=1\nSTATUS={' '.join(reason.split())}")
 
     async def __aenter__(self) -> "Standby":
@@ -66,7 +66,7 @@ class Standby:
         return port
 
     def _reload_tls(self) -> None:
-        """Reload changed certificates periodically, because the standby may last longer than a certificate is valid."""
+        """Reload changed certificates periodically, because one may expire while this process is on standby."""
         if self._tls is not None:
             self._tls.reload_if_changed()
             self._reload = asyncio.get_running_loop().call_later(TLS_RELOAD_SECONDS, self._reload_tls)

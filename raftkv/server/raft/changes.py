@@ -120,9 +120,9 @@ def _check_caught_up(state: "State", node_id: NodeId) -> None:
 def _check_quorum(state: "State", following: Configuration) -> None:
     """Refuse the change unless the responsive members form a quorum of `following` (of both halves, if it is joint).
 
-    A member in the probe state does not count as responsive even if it answered recently, because its connection may
-    have broken since. A new leader also probes the members that have had no time to answer it yet. If the quorum
-    depends on such a member, the error is MembershipBusy instead of QuorumWouldBeLost.
+    A member in the probe state (etcd: StateProbe) does not count as responsive even if it answered recently, because
+    its connection may have broken since. If the quorum lacks only members that have had no time to answer this leader
+    yet, the error is MembershipBusy instead of QuorumWouldBeLost.
     """
     active = {peer: follower for peer, follower in state.progress.items() if state.is_active(follower)}
     present = {state.node_id} | {peer for peer, follower in active.items() if follower.state != PROBE}

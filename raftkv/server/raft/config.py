@@ -35,7 +35,7 @@ class RaftConfig:
     limits: Limits = field(default_factory=lambda: DEFAULT_LIMITS)
     name_of: Callable[[NodeId], str] = str  # Returns a member's name for error messages.
     trace: Callable[..., None] = no_trace
-    """Called on infrequent decisions with a %-format string and its values.
+    """Logs infrequent decisions, such as a vote. It is called with a %-format string and the values for it.
 
     The values `peer`, `leader`, `vote` and `voters` are member ids.
     """
@@ -58,7 +58,7 @@ class SavedState:
     # The configuration at log_start_index, or the initial one. Newer configurations are in `entries`.
     configuration: Configuration
     applied_index: Index = 0  # The last index that is durable in the state machine. It is at least log_start_index.
-    # If not 0, the log was damaged and may lack acknowledged entries. Their terms are all below this term.
+    # If not 0, the log was damaged and may have lost acknowledged entries. Any lost entry has a term below this value.
     lacks_before: Term = 0
-    # The state machine is lost, and the log is compacted, so replaying it cannot rebuild the state.
+    # True if the state machine's data is lost and cannot be rebuilt from the log, because the log is compacted.
     lacks_store: bool = False

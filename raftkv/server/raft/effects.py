@@ -28,19 +28,20 @@ class ReadReady:
 
 @dataclass(slots=True)
 class SendSnapshotChunk:
-    """Read `size_max` bytes at `offset` of the offered snapshot and send them to `target` as InstallSnapshot."""
+    """Asks the caller to send up to `size_max` bytes of `snapshot`, from `offset`, to `target` as InstallSnapshot."""
 
     target: NodeId
     snapshot: SnapshotMeta
     offset: int
     size_max: int
-    # The term in which the chunk was requested. The message must carry this term, even if it is sent in a later one.
+    # The leader's term when it asked for this chunk. InstallSnapshot must carry this term, even if the member has
+    # entered a later term while the chunk was read from disk.
     term: Term = 0
 
 
 @dataclass(slots=True)
 class PeerDigest:
-    """A digest of the store at `index`, as another member reported it.
+    """A digest (checksum) of the key-value store at log index `index`, as another member reported it.
 
     `agreed`: the leader says that a quorum has this digest.
     """
@@ -80,7 +81,7 @@ class Effects:
     reads: list[ReadReady] = field(default_factory=list)
     reads_failed: list[int] = field(default_factory=list)  # The contexts of reads that cannot be confirmed.
     role_change: RoleChange | None = None
-    need_snapshot: bool = False  # A follower needs compacted entries, and no snapshot is offered.
+    need_snapshot: bool = False  # A follower needs compacted entries, so the caller must provide a snapshot.
     snapshot_chunks: list[SendSnapshotChunk] = field(default_factory=list)
     # The caller stores these chunks and then calls `Raft.on_chunk_stored`.
     received_chunks: list[InstallSnapshot] = field(default_factory=list)

@@ -68,9 +68,9 @@ def _answer_older_term(state: State, message: Message) -> bool:
     source = message.source
     kind = type(message)
     if kind in FROM_LEADERS:
-        # This member's term may be higher than that of a working leader. With check-quorum, the other members ignore
-        # this member's vote requests, so they do not learn its term from them. Only this answer makes the leader step
-        # down, after which all members can agree on a term.
+        # The sender may be a working leader whose term is lower than this member's. With check-quorum, the other
+        # members ignore this member's vote requests, so this rejection is the only way to spread the higher term. It
+        # makes the leader step down, after which all members can agree on a term.
         state.trace("rejected a message of %(peer)s: its term is older than %(term)d", peer=source, term=state.term)
         state.answer(AppendEntriesResponse(state.term, state.node_id, source, 0, rejected=True))
     elif isinstance(message, RequestVote):
@@ -158,8 +158,8 @@ def on_request_vote(state: State, message: RequestVote) -> None:
     is_ahead = message.pre_vote and message.term > state.term
     is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if state.is_timeout_shortened and message.pre_vote:
-        # Another voter has started its pre-vote after a connection reset. If it can win, this member delays its own
-        # campaign by one heartbeat interval. If not, this member campaigns one interval sooner.
+        # This member is about to campaign because its connection from the leader was reset, but another voter was
+        # first. If that voter's log is up to date, this member waits one heartbeat interval longer, else one less.
         state.election_timeout += state.config.heartbeat_ticks if is_up_to_date else -state.config.heartbeat_ticks
     if not (is_free or is_ahead) or not is_up_to_date or state.lacks_before:
         _refuse_vote(state, message)
@@ -260,7 +260,10 @@ def on_peer_reset(state: State, peer: NodeId) -> None:
 
 
 def _answer_early_pre_vote(state: State) -> None:
-    """Process the ignored pre-vote request as if it arrived now. This is safe because Raft tolerates delays."""
+    """Process a recent pre-vote request that was ignored because the leader still seemed to work.
+
+    This is safe, because it has the same effect as a message that the network has delayed.
+    """
     early, state.early_pre_vote = state.early_pre_vote, None
     if early is None:
         return
@@ -272,8 +275,8 @@ def _answer_early_pre_vote(state: State) -> None:
 def _turn_after_leader(state: State, leader: NodeId) -> int:
     """This member's position in the order in which followers campaign after `leader` has failed; 0 is first.
 
-    The order starts at the next id above the leader's and wraps around. So the member that led before `leader`, whose
-    log may lag, usually comes late.
+    The order starts at the next id above the leader's and wraps around. `leader` was usually chosen in the same way, so
+    the leader before it comes late. That is intended, because a former leader that failed may have a lagging log.
     """
 
     def distance(node_id: NodeId) -> tuple[bool, NodeId]:

@@ -184,7 +184,7 @@ class RaftLog:
         return entries
 
     def save_started(self, save_id: int, term: Term, vote: NodeId) -> None:
-        """Record that the save `save_id` covers the hard state and all entries handed to the journal so far."""
+        """Record the start of WAL write `save_id`. It covers `term`, `vote` and all entries given to the WAL so far."""
         assert not self._saves or save_id > self._saves[-1].save_id, "save ids grow"
         self._saves.append(PendingSave(save_id, self.journaled_index, term, vote))
 

@@ -33,7 +33,7 @@ class Entry:
 class HardState:
     """The state that must be durable before a vote or an acknowledgement is sent (3.3, figure 3.1).
 
-    `commit` is only a hint (3.8).
+    `commit` may be out of date, which is safe because a member learns the commit index again after a restart (3.8).
     """
 
     term: Term = 0
@@ -142,11 +142,11 @@ class AppendEntriesResponse:
 
 @dataclass(slots=True)
 class Heartbeat:
-    """Shows that the leader is alive, and carries the commit index and the shared ReadIndex round (6.4).
+    """Shows that the leader is alive. Its responses also confirm the leadership for a batch of ReadIndex reads (6.4).
 
     `commit_index` never exceeds what the target is known to have. A heartbeat never waits for the disk, because a
-    leader with a slow fsync has not failed. `digest` is the digest of the store at `digest_index` on which a quorum
-    agrees.
+    leader with a slow fsync has not failed. `digest` is the checksum of the store at `digest_index`, as agreed by a
+    quorum.
     """
 
     term: Term
@@ -162,8 +162,8 @@ class Heartbeat:
 class HeartbeatResponse:
     """The answer to a Heartbeat.
 
-    `digest` is the digest of the sender's store at `digest_index`; index 0 means that there is none. `unhealthy` means
-    that the sender's disk is full or stalled, so it should not lead.
+    `digest` is the checksum of the sender's store at `digest_index`; index 0 means that there is none. `unhealthy`
+    means that the sender's disk is full or stalled, so it should not lead.
     """
 
     term: Term

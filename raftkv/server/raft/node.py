@@ -115,7 +115,7 @@ class Raft(State):
         changes.check(self, change, force=force)
 
     def propose_change(self, change: changes.Change, *, force: bool = False) -> tuple[Index, Term]:
-        """Append the configuration that results from a change. A joint one is left automatically (4.3).
+        """Append the configuration that results from a change. The leader exits joint consensus by itself (4.3).
 
         Raises NotLeader, or MembershipRefused with the reason (see changes.check). `force` allows the change even if
         too few members answer to form a quorum.
@@ -185,15 +185,15 @@ class Raft(State):
         snapshot.offer(self, meta)
 
     def withdraw_snapshot(self) -> None:
-        """The caller has dropped the offered snapshot, or has failed to make the one that the core asked for."""
+        """Report that the snapshot given to `offer_snapshot` is gone, or that a requested one could not be made."""
         snapshot.withdraw(self)
 
     def on_chunk_stored(self, message: InstallSnapshot, next_offset: int) -> None:
-        """A chunk from `received_chunks` was stored or dropped. All bytes before `next_offset` are stored."""
+        """Report that a received snapshot chunk was stored or dropped. All bytes before `next_offset` are stored."""
         snapshot.on_chunk_stored(self, message, next_offset)
 
     def on_snapshot_installed(self, meta: SnapshotMeta, ok: bool) -> None:
-        """The state machine holds the snapshot durably (or could not take it).
+        """Report that the state machine has installed the snapshot durably or, if `ok` is False, has failed to.
 
         The caller must not install a snapshot at or below its applied index, nor apply entries during an installation.
         """
@@ -220,7 +220,7 @@ class Raft(State):
 
     @property
     def wants_digest(self) -> bool:
-        """Whether the caller should call `report_digest`, because no report is waiting to be sent."""
+        """True if no store checksum is waiting to be sent to the leader. The caller then calls `report_digest`."""
         return self.digest_report[0] == 0
 
     # Outputs.
@@ -298,7 +298,7 @@ class Raft(State):
 
     @property
     def snapshot_in_use(self) -> bool:
-        """Whether a follower is being sent the offered snapshot. Compaction then keeps the entries after it."""
+        """Whether a snapshot is being sent to a follower. Compaction then keeps the entries after that snapshot."""
         return snapshot.is_in_use(self)
 
     def compactable_index(self, *, retained_entries_max: int, retained_bytes_max: int) -> Index:

@@ -35,7 +35,8 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 # At most this many progress requests are pending per stream. Further ones get no response. etcd also ignores progress
 # requests while its watches lag.
 PROGRESS_REQUESTS_MAX: Final = 128
-FRAGMENT_BYTES_MAX: Final = 2 * 1024 * 1024  # etcd's request limit plus the overhead that it allows
+# etcd splits watch responses at this size too. It is the sum of etcd's request size limit and its gRPC overhead.
+FRAGMENT_BYTES_MAX: Final = 2 * 1024 * 1024
 ENCODING: Final = "etcd"  # key of the encoded events in Batch.encoded
 _EVENTS_TAG: Final = b"\x5a"  # The protobuf tag of WatchResponse.events: field 11, length-delimited.
 
@@ -129,8 +130,8 @@ class WatchStream:
         self._next_id = 0
         self._waits_for_leader = False
         self._progress_requests = 0
-        # This is true while the store's watch delivery has yet to answer a progress request of this stream. Further
-        # requests are only counted until then.
+        # True while this stream waits for the store to answer a progress request. Progress requests that the client
+        # sends meanwhile are counted, but not passed on to the store.
         self._progress_is_asked = False
         self._has_ended = False
         self._progress_timer: asyncio.TimerHandle | None = None
@@ -373,7 +374,7 @@ class WatchStream:
     def _send_events(self, watch: _Watch, live: bool, *, fragment: bool = False) -> None:
         """Turn the collected events into a response or a fragment.
 
-        All fragments of a response are sent together, because Go's client drops what arrives between them.
+        All fragments of a response are sent together, because etcd's Go client drops other responses between them.
         """
         revision = watch.revision if live else self._server.api.view.revision
         head = self._response(watch.watch_id, revision, fragment=fragment).SerializeToString()
@@ -415,7 +416,7 @@ class WatchStream:
         self._progress_timer = asyncio.get_running_loop().call_later(seconds, self._send_progress)
 
     def _send_progress(self) -> None:
-        """Send the current revision to the watches that want progress and had no event since the last time."""
+        """Send the current revision to each watch that has `progress_notify` and had no event in the last interval."""
         self._set_progress_timer()
         wanting = [
             watch for watch in self._watches.values() if watch.request.progress_notify and watch.watcher is not None

@@ -42,7 +42,7 @@ def make_authorizer(authenticator: Authenticator, service: Service) -> Authorize
 async def caller_of(
     authenticator: Authenticator, authorization: str | None, certificate_name: str = "", address: str = ""
 ) -> Caller:
-    """The user of an Authorization header, else of the certificate.
+    """The user identified by the Authorization header or, if there is no header, by the TLS client certificate.
 
     Raises RaftKVError if password or token is refused.
     """

@@ -62,8 +62,8 @@ READINESS: Final[Mapping[str, Check]] = {
     "linearizable_read": partial(_read, serializable=False),
     "ready": _ready,
 }
-# This check runs only under its own path. /readyz leaves it out, because a learner of raftkv serves clients like any
-# other member.
+# This check runs only when it is requested by name. Plain /readyz leaves it out, because a raftkv learner serves
+# clients like any other member.
 ONLY_BY_NAME: Final[Mapping[str, Check]] = {"non_learner": _non_learner}
 
 
@@ -114,7 +114,7 @@ async def health(view: MemberStatusView, request: web.BaseRequest) -> web.Respon
 
 
 async def _unhealthy_reason(view: MemberStatusView, excluded: set[str], *, serializable: bool) -> str:
-    """The first reason that etcd would give, or "". A disk that refuses writes counts as the alarm NOSPACE."""
+    """Why /health fails, in etcd's words, or "" if it passes. A disk that refuses writes counts as a NOSPACE alarm."""
     facts = view.facts()
     kinds = {kind for _, kind in facts.alarms} | (set() if facts.takes_writes else {NOSPACE})
     for kind, name in ((NOSPACE, "NOSPACE"), (CORRUPT, "CORRUPT")):

@@ -14,7 +14,10 @@ BODY_TIMEOUT_S: Final = 10.0
 
 
 async def read_json(request: web.BaseRequest) -> Any:
-    """The content of the body. Raises InvalidRequest if it is too large, too slow, or no JSON, and Overloaded."""
+    """Read the request body and parse it as JSON.
+
+    Raises InvalidRequest if it is too large, arrives too slowly or is not JSON, and Overloaded if the buffers are full.
+    """
     text = b""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):

@@ -19,12 +19,15 @@ class ReceivedBytes:
         self._bytes_max = bytes_max
         self.bytes = 0
         self.refusal: Overloaded | None = None
-        # Only a WebSocket sets this callback. For other requests a refusal looks like the end of the body, so their
-        # handlers call `check_received` after reading it.
+        # This is called if a request is refused for lack of buffer space. Only a WebSocket sets it. Other handlers just
+        # see the body end early, so they call `check_received` after reading the body.
         self.on_refused: Callable[[Overloaded], None] | None = None
 
     def add(self, size_bytes: int) -> bool:
-        """Count more bytes. Returns False if the budget is exceeded and this connection holds SMALL_BYTES or more."""
+        """Count more received bytes against the shared budget. Returns False if the request must be refused.
+
+        A connection that holds less than SMALL_BYTES is not refused, even if the budget is exceeded.
+        """
         added_bytes = min(size_bytes, self._bytes_max() - self.bytes)
         self.bytes += added_bytes
         return self._budget.add(added_bytes) or self.bytes < SMALL_BYTES
@@ -57,7 +60,7 @@ def check_received(request: web.BaseRequest) -> None:
 
 
 def release_received(request: web.BaseRequest) -> None:
-    """Release the received bytes after a stream has processed a message.
+    """Stop counting the received bytes against the budget, after a streaming call has processed a message.
 
     The bytes of a request that is not a stream are released when it is answered.
     """

@@ -100,7 +100,7 @@ def build_http_server(
         try:
             no_store = view.refusal_without_store()
             if gateway is not None and gateway.serves(request):
-                # If this member has no store, the gateway refuses the request itself, in etcd's error format
+                # While the store still lacks the cluster's data, the gateway refuses requests itself, in etcd's format
                 # (EtcdServer.authenticate).
                 answer = await gateway.handle(request)
             elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
@@ -129,7 +129,8 @@ def build_http_server(
         if request.method not in allowed:
             return _wrong_method(request, allowed)
         caller = ANONYMOUS
-        # While this member has no store, nobody can log in, and the status has only public fields.
+        # Authorization is skipped while the store still lacks the cluster's data, because it has no users to check.
+        # The status then shows only public fields.
         if page in AUTHORIZED_AS and view.refusal_without_store() is None:
             command = builders.change_members({}) if request.method == "POST" else AUTHORIZED_AS[page]
             header, transport = request.headers.get("Authorization"), request.transport
@@ -188,7 +189,7 @@ def _new_server(
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if isinstance(request.protocol, _Connection):
             request.protocol.used_at = math.inf
-        # Without this yield, pipelined requests would starve the event loop on Python 3.12 and newer.
+        # This lets other tasks run. On Python 3.12 and newer, pipelined requests would otherwise starve the event loop.
         await asyncio.sleep(0)
         received = received_by(request)
         try:
@@ -267,7 +268,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
 
 
 async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    """The status as an HTML table. Browsers get the console instead, unless this member has no store."""
+    """The status as an HTML table. Browsers get the web console instead, once the store holds the cluster's data."""
     ready, reason = view.readiness()
     rows = "".join(
         f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
@@ -296,7 +297,8 @@ def _pages(metrics_text: Callable[[], bytes]) -> dict[str, Page]:
 PATHS: Final = tuple(_pages(lambda: b""))
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
-# A member without a store (replica/no_store.py) serves only these paths and individual checks such as /readyz/NAME.
+# While its store still lacks the cluster's data (replica/no_store.py), a member serves only these paths and individual
+# health checks such as /readyz/NAME.
 WITHOUT_STORE: Final = (*OPEN_PATHS, "/", "/status")
 
 # While authentication is enabled, a page listed here needs the same permission as the command that it maps to.
@@ -415,8 +417,8 @@ class HttpServer(web.Server):
     async def finish_requests(self) -> None:
         """Close each connection after its current request. Waits at most FINISH_S_MAX.
 
-        A response can announce that the connection closes. An idle connection has no way to do so, and a request that
-        is just being sent would be lost. So a recently used connection stays open for one more request.
+        Closing an idle connection would lose a request that the client is just sending. So a recently used connection
+        stays open for one more request, whose response tells the client that the connection closes.
         """
         loop = asyncio.get_running_loop()
         ends = loop.time() + FINISH_S_MAX

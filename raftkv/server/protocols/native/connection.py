@@ -99,12 +99,12 @@ CLOSE_TIMEOUT_S = 1.0  # A closing connection is aborted after this time if its 
 _DECODED_MAX: Final = 1024
 # After this many requests that were handled one by one, `_receive_all` checks whether it must defer the remaining ones.
 _SINGLES_PER_CHECK: Final = 16
-# All connections share one time slice per event loop iteration (budgets/turns.py). The time spent on a socket read of
-# at least this size counts against that slice.
+# In each event loop iteration, all connections share a limited time for handling requests (budgets/turns.py). Handling
+# the data of one socket read counts against that time if the data has at least this size.
 _LARGE_READ_BYTES: Final = 32 * 1024
 
 WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
-"""The only operations that a member without a store accepts after the HELLO (replica/no_store.py)."""
+"""The only operations accepted after the HELLO while the store still lacks the cluster's data (replica/no_store.py)."""
 
 UNREADABLE: Final = (
     ValueError,
@@ -237,15 +237,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                # Route 2: the requests are only submitted. The replica processes them in its next turn (one pass over
-                # its pending work). That pass runs after all ready connections were read, so their requests share a
-                # batch. This route is taken if other connections are active, or if the pass is already scheduled or
-                # cannot be run from here.
+                # Route 2: other connections are active, or the replica's next pass over its pending work is already
+                # scheduled or cannot be run from here. So the requests are only queued for that pass. It runs after
+                # all ready sockets have been read, which lets their requests share a batch.
                 self._receive_requests(data)
                 return
-            # Route 3: the replica is idle, and no other connection is likely to add to the batch. The replica processes
-            # the requests right here (`run_queue.turn`), which saves an iteration of the event loop. Setting `is_awake`
-            # keeps the submitted requests from scheduling a second pass.
+            # Route 3: the replica is idle, and no other connection is likely to add to the batch. So `run_queue.turn()`
+            # makes the replica process the requests right here, which saves an iteration of the event loop. `is_awake`
+            # is set first, because submitting a request would otherwise schedule a second call of `turn`.
             run_queue.is_awake = True
             try:
                 self._receive_requests(data)
@@ -253,13 +252,13 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 run_queue.turn()
             return
         if self._part is None and buffers.turns.is_over and buffers.budget.has_room(len(data)):
-            # Route 4: the read is large, and this iteration's time slice is used up. The bytes are deferred, and
-            # reading pauses until `_continue` has carried them out.
+            # Route 4: `data` is large, and the connections have used up their time in this event loop iteration. The
+            # bytes are deferred, and reading pauses until `_continue` has handled them.
             self._wait(data)
             self._update_reading()
             return
-        # Route 5: the read continues an incomplete request, or it is large and route 4 did not defer it. It is carried
-        # out now, and its time counts against the slice that all connections share.
+        # Route 5: `data` continues an incomplete request, or it is large and was not deferred above. It is handled
+        # now. That counts against the time that all connections share in this event loop iteration.
         began_s = perf_counter()
         if self._part is not None:
             data = self._complete_part(self._part, data)
@@ -339,7 +338,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
 
     def _explain(self, data: bytes | bytearray, error: Exception) -> RaftKVError:
-        """The error for a frame that cannot be decoded. Unlike msgpack's error, it names a limit that was exceeded."""
+        """The error for an undecodable frame. If the frame exceeds a limit, the error names it; msgpack's does not."""
         try:
             RequestPart(self._limits).add(data)
         except RequestTooLarge as too_large:
@@ -349,7 +348,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return ProtocolError(f"not a frame of this protocol: {str(error) or type(error).__name__}")
 
     def _wait(self, data: bytes | bytearray) -> None:
-        """Keep these requests for `_continue`, which `_update_reading` schedules once `_is_full` is false."""
+        """Defer these requests. `_continue` carries them out later, when the connection is within its limits."""
         self._waiting = bytearray(data)
         self._count_held(len(data))
 
@@ -392,8 +391,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         at its limits (`_is_full`).
         """
         count, start = len(messages), 0
-        # Bulk handling does not pay off for one or two messages. It is also skipped if this member may have no store,
-        # because only `_receive` checks for that.
+        # Bulk handling does not pay off for one or two messages. It is also skipped while this member's store may still
+        # lack the cluster's data, because only `_receive` refuses requests in that state.
         if count <= 2 or self._service.may_lack_store:
             for message in messages:
                 self._receive(message)
@@ -463,8 +462,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         refusal = self._service.refusal_without_store()
         assert refusal is not None, "this member has no store"
         if operation == AUTHENTICATE:
-            # After this refused login, the client keeps the connection to ask for the status. The connection becomes
-            # anonymous. Otherwise later requests would run as the user named in the TLS client certificate.
+            # The login is refused, but the client keeps the connection to ask for the status. Its later requests must
+            # run anonymously, and not as the user named in its TLS client certificate.
             self._caller = at_address(ANONYMOUS, self._address)
         self._answer_now(request_id, failure(refusal))
 
@@ -579,7 +578,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
             raise ProtocolError("ACK needs a sequence and the register flag")
         if self._writes.commands:
-            # An ACK changes the session fields `ack_below` and `register`. Earlier writes must keep the old values.
+            # Each batch of writes is submitted with the current `_ack_below` and `_register`, which this ACK changes.
+            # The writes that arrived before it must use the old values, so they are submitted first.
             self._submit_writes()
         self._ack_below = command[1]
         self._register = command[2]
@@ -673,7 +673,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:
-        """Count the batch's requests as in flight, and set its deadline, caller and sink."""
+        """Count the batch's requests as in flight, and set its deadline, its caller and the receiver of its answers."""
         self._in_flight += len(group.commands)
         group.deadline_ms = self._service.deadline(group.timeout_ms)
         group.caller = self._caller
@@ -715,8 +715,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             or self._in_flight > limits.connection_in_flight_requests_max
             or self._in_flight_bytes > limits.connection_in_flight_bytes_max
         )
-        # Deferred requests are carried out before the socket is read again. While `must_pause` is true, they are not
-        # even scheduled: the connection first has to send enough answers.
+        # The socket is not read again until the deferred requests have been carried out. They are scheduled only once
+        # the connection has sent enough answers to be within its limits.
         if self._waiting is not None:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -754,8 +754,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._transport.abort()
 
     def _refuse_connection(self, error: RaftKVError) -> None:
-        # Requests before the malformed frame are still carried out, but the connection may be closed before their
-        # responses.
+        # The requests that arrived before the refused one are still carried out. The connection may close before their
+        # responses are sent.
         self._release()
         self._submit()
         self._answer_now(0, failure(error))

@@ -127,7 +127,7 @@ class NativeWatches:
 
     @property
     def takes_events(self) -> bool:
-        """Whether the client reads its events. True for a closed connection, whose watches end anyway."""
+        """Whether the send buffer has room for events. True for a closed connection, whose watches end anyway."""
         transport = self._transport
         return transport is None or transport.get_write_buffer_size() <= self.limits.watch_buffer_bytes_max
 

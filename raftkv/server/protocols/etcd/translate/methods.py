@@ -1,7 +1,7 @@
-"""The methods of etcd's API that are a single command, with their gRPC paths, gateway paths and translations.
+"""The methods of etcd's API that map to one raftkv command each, with their gRPC paths, JSON paths and translations.
 
-LeaseKeepAlive is a stream of such calls. Watch is not here, because its responses do not answer a command
-(watching.py).
+LeaseKeepAlive is a stream in which each message maps to one command. Watch is in watching.py, because its responses
+are not answers to commands.
 """
 
 from typing import Any, Callable, Final, NamedTuple
@@ -16,8 +16,10 @@ from raftkv.wire.etcd.pool import POOL
 
 
 class Method(NamedTuple):
-    """One method. `command` and `response` translate it; `gateway` lists its paths after /v3.
+    """One method of etcd's API.
 
+    `command` translates its request into a raftkv command, and `response` translates the answer back.
+    `gateway` lists its paths in the JSON gateway, without the leading /v3.
     `encoded`: a faster encoder for the response; it returns None for answers that it does not support.
     """
 

@@ -22,7 +22,8 @@ from raftkv.wire.commands import (
 from raftkv.wire.etcd import election_pb2 as election
 from raftkv.wire.etcd.statuses import UNKNOWN, Status
 
-OWN_LEASE_TTL_MS: Final = 60_000  # TTL of the lease for a request without one; it is never renewed
+# If a lock or election request names no lease, the server grants one with this TTL and never renews it.
+OWN_LEASE_TTL_MS: Final = 60_000
 
 NO_LEADER: Final = Status(UNKNOWN, "election: no leader")
 NOT_LEADER: Final = Status(UNKNOWN, "election: not leader")
@@ -71,12 +72,12 @@ def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry
 
 
 def leave_command(key: bytes, revision: int) -> Command:
-    """Delete an entry, unless its key was created again since. The answer tells whether it was deleted."""
+    """Delete a queue entry if its key still has the create revision `revision`. The answer tells whether it did."""
     return builders.txn([builders.created_at(key, revision)], [builders.delete(key)])
 
 
 def proclaim_command(key: bytes, revision: int, value: bytes, lease: int) -> Command:
-    """Change the value of an entry that still exists. The answer tells whether it did."""
+    """Change the value of an election candidate's key if it still exists. The answer tells whether it was changed."""
     return builders.txn([builders.created_at(key, revision)], [builders.put(key, value, lease=lease)])
 
 

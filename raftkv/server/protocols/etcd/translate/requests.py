@@ -73,7 +73,7 @@ def range_command(request: rpc.RangeRequest) -> Command:
 
 
 def read_command(request: rpc.RangeRequest) -> Command:
-    """A GET for the current value of one key, which is the usual case and costs a third as much; otherwise a RANGE."""
+    """Return a GET if only one key's current value is wanted, else a RANGE. A GET costs a third as much as a RANGE."""
     if (
         request.range_end
         or request.revision
@@ -147,8 +147,8 @@ def compact_command(request: rpc.CompactionRequest) -> Command:
 
 
 def lease_grant_command(request: rpc.LeaseGrantRequest) -> Command:
-    # The TTL is clamped to one second above the maximum, so that a TTL that is too large is still refused later. A TTL
-    # that is too small is later raised to the minimum.
+    # The upper bound here is one second above the largest valid TTL, so that an excessive TTL stays invalid and is
+    # refused later. A TTL that is too small is later raised to the minimum.
     ttl_seconds = min(max(request.TTL, 0), _TTL_SECONDS_MAX + 1)
     return [LEASE_GRANT, _NO_SEQUENCE, request.ID, ttl_seconds * 1000]
 

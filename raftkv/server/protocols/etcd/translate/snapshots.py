@@ -17,7 +17,7 @@ ALIGNMENT: Final = 512
 class SnapshotStream:
     """Makes the messages of one snapshot stream.
 
-    `trailer`: returns the end of a backup, given the size and the SHA-256 of the store's file.
+    `trailer(size, sha256)` returns the bytes that a backup appends to a store file with that size and hash.
     """
 
     def __init__(self, size_bytes: int, trailer_bytes: int, trailer: Callable[[int, bytes], bytes]) -> None:

@@ -1,7 +1,7 @@
 """Translates etcd's watches: requests, events, and the responses when a watch cannot start or has to end.
 
-The state of a stream of many watches (ids, progress, complete revisions per response) is in
-server/protocols/etcd/watch.py.
+server/protocols/etcd/watch.py keeps the state of a watch stream. It assigns watch ids, reports progress, and groups
+events into responses by revision.
 """
 
 from typing import Any, Final, Sequence
@@ -40,7 +40,7 @@ def watch_command(request: rpc.WatchCreateRequest) -> Command:
 
 
 def event(items: Sequence[Any]) -> kv.Event:
-    """An event of the native protocol: [kind, key-value, previous key-value or None]."""
+    """Convert a native event, [kind, key-value, previous key-value or None], into etcd's Event."""
     kind, now, before = items
     made = kv.Event(type=kind)
     fill_key_value(made.kv, now)
