@@ -2,7 +2,7 @@
 
 RKV1                  the native protocol (wire/protocol.py); the handler gets every byte, the preface too
     GET, POST, ...        HTTP/1.1, once the head of the first request is complete
-    PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a package for it is missing
+    PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a Python dependency is missing
     anything else         closed
 
 With a certificate the port accepts only TLS, and the first decrypted bytes decide in the same way. ALPN offers the same
@@ -38,7 +38,9 @@ logger = logging.getLogger("raftkv.daemon.client_port")
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 TLS_HANDSHAKE: Final = b"\x16\x03"
-HTTP_HEAD_BYTES_MAX: Final = 64 * 1024  # a longer head is handed over incomplete, and the HTTP handler refuses it
+# If the request line and headers exceed this size, the port stops waiting for their end. It passes the connection to
+# the HTTP handler, which refuses the request.
+HTTP_HEAD_BYTES_MAX: Final = 64 * 1024
 BACKLOG: Final = 1024
 HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
@@ -254,8 +256,8 @@ class ProtocolDetector(asyncio.Protocol):
         self._is_surplus = False  # The connection is beyond the limit, and may only make a health check.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast replaces isinstance, because uvloop's transports do not derive from asyncio.Transport. Both event loops
-        # set TCP_NODELAY themselves.
+        # This is a cast and not an isinstance check, because uvloop's transports do not derive from asyncio.Transport.
+        # TCP_NODELAY need not be set here: asyncio and uvloop both set it.
         stream = cast(asyncio.Transport, transport)
         self._is_surplus = not self._port.admit(stream)
         if self._is_surplus and not self._port.admit_surplus(stream):
@@ -270,8 +272,8 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._seen += data
         protocol = detect_protocol(self._seen)
-        # The buffer budget is used up. A connection that has sent SMALL_BYTES or more is refused, with an error in its
-        # own protocol.
+        # If these bytes exceed the buffer budget and the connection has sent SMALL_BYTES or more, it is refused with an
+        # error in its own protocol.
         if not self._port.budget.add(len(data)) and protocol and len(self._seen) >= SMALL_BYTES:
             self._hand_over(refuse(protocol, self._port.budget.refusal()))
             return

@@ -58,8 +58,8 @@ class AnswerBudget:
         self.shortage: Callable[[], Overloaded | None] = lambda: None
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
-        # Each value is (bytes, time). The time is when the client last made progress, by reading READ_BYTES_MIN. The
-        # bytes are those that were unread at that time, plus the answers added since.
+        # For each connection, this stores (unread bytes, time) as of the client's last progress, that is, when it had
+        # read another READ_BYTES_MIN. The size of each later answer is added to the unread bytes.
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()
         self._held_bytes = 0  # The unread bytes at the last `_count`, plus the answers added since.
         self._next_count_s = 0.0

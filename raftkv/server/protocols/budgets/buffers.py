@@ -25,14 +25,17 @@ class BufferingConnection:
 
 
 class BufferBudget:
-    """Counts the request bytes that wait for the rest of their message, for authentication or for event loop time."""
+    """Counts and limits the bytes of buffered requests.
+
+    A request is buffered while it is incomplete, or waits for authentication or for event loop time.
+    """
 
     __slots__ = ("_bytes_max", "_name", "_total", "bytes", "on_refused")
 
     def __init__(
         self, bytes_max: int, total: "BufferBudget | None" = None, *, name: str = "http2_partial_bytes_total_max"
     ) -> None:
-        """`total` is a shared budget that counts the same bytes. `name` names the limit in error messages."""
+        """Bytes added here are also added to the parent budget `total`. `name` is the limit's name in errors."""
         self.bytes = 0
         self.on_refused: Callable[[], None] = lambda: None  # This is called each time the limit is exceeded.
         self._bytes_max = bytes_max

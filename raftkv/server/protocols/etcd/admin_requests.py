@@ -38,7 +38,7 @@ def authorize(server: EtcdServer, command: Command, caller: Caller) -> None:
 def authorize_audited(server: EtcdServer, command: Command, caller: Caller) -> None:
     """Like `authorize`, but a refusal is written to the audit trail.
 
-    The command needs to contain only the items that the audit line shows.
+    `command` is not executed, so it may omit arguments that the audit trail does not record.
     """
     try:
         authorize(server, command, caller)

@@ -1,8 +1,7 @@
 """etcd's Cluster service. The leader carries out changes, whichever member receives the request.
 
-raftkv has one peer address per member and adds members by name. etcd adds a member by its peer URL and learns the name
-when it starts. So a member that was added through this service has no name until then. As in etcd, headers have no
-revision.
+raftkv has one peer address per member and normally adds members by name. etcd's API adds a member by its peer URL
+alone, so such a member has no name until it first starts. As in etcd, this service's response headers have no revision.
 """
 
 from typing import Any, Final, Iterable, Mapping, Sequence
@@ -53,7 +52,8 @@ def urls(scheme: str, address: str) -> list[str]:
 def is_learner(row: Mapping[str, Any]) -> bool:
     """Whether etcd's API shows the member as a learner.
 
-    A member that raftkv will promote automatically does not count, because etcd never promotes a learner by itself.
+    A learner that raftkv will promote automatically is shown as a voter. In etcd, a learner stays a learner until a
+    client promotes it.
     """
     return not row["voter"] and not row["wants_vote"]
 
@@ -102,10 +102,10 @@ async def member_remove(
 async def member_update(
     server: EtcdServer, call: RpcCall, request: rpc.MemberUpdateRequest
 ) -> rpc.MemberUpdateResponse:
-    """Change the peer address of a member. A running member overrides it with the address that it announces."""
+    """Change the peer address of a member. If that member is running, the address that it announces wins."""
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
-    # This change is idempotent, so no error signals that an earlier attempt succeeded. `Internal` is only a placeholder
-    # for `done_if`.
+    # `_change` expects the error type with which a retry fails if an earlier attempt succeeded. An address change is
+    # idempotent and has no such error, so `Internal` is only a placeholder.
     members = await _change(server, call, mapping, Internal)
     return rpc.MemberUpdateResponse(header=server.header(0), members=members)
 

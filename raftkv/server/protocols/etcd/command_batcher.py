@@ -1,4 +1,4 @@
-"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py).
+"""Batches the etcd API calls that translate to one command (raftkv/server/protocols/etcd/translate/methods.py).
 
 Each `flush` submits one Group (a batch of commands) per kind of command.
 
@@ -48,7 +48,7 @@ class ResponseWriter(Protocol):
         ...
 
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
-        """Receive the response to a long range. The batcher's `encode_part` has encoded its key-values."""
+        """Receive a range response that was built in steps. Its key-values are already encoded by `encode_part`."""
         ...
 
     def on_failure(self, tag: int, status: Status) -> None: ...
@@ -67,7 +67,8 @@ class _Pending:
     deadline_ms: Milliseconds
     caller: Caller
     long_range: LongRange | None = None  # the pages received so far
-    turn: ListTurn | None = None  # This is held like a lock while a response of several pages is built.
+    # A member builds only one range response of several pages at a time. The call holds this lock while it does so.
+    turn: ListTurn | None = None
 
 
 class CommandBatcher:
@@ -92,7 +93,8 @@ class CommandBatcher:
         self._limits = server.api.limits
         self._responses: ResponseWriter | None = responses
         self._pending: dict[int, _Pending] = {}
-        self._audited: dict[int, audit.OnAnswer] = {}  # The key is the `id()` of a command in flight.
+        # This maps the `id()` of each audited command in flight to the callback that audits its answer.
+        self._audited: dict[int, audit.OnAnswer] = {}
         self._caller = ANONYMOUS
         self.host = ""  # The client's host. Call `flush` before changing it.
         self._writes = Group()
@@ -137,7 +139,7 @@ class CommandBatcher:
             on_answer = audit.begin(self._service, command, caller)
             if on_answer is not None:
                 self._audited[id(command)] = on_answer
-        # A batch has only one caller, so the collected commands are submitted when the caller changes.
+        # All commands of a batch must have the same caller. So a different caller first flushes the current batch.
         if caller != self._caller:
             self.flush()
             self._caller = caller
@@ -294,7 +296,7 @@ class CommandBatcher:
             self._read_page(tag, call, command)
 
     def _read_page(self, tag: int, call: _Pending, command: Command) -> None:
-        """Read a page from the local store. It needs no ReadIndex, because the leader has confirmed the first read."""
+        """Read a page of a range from the local store. ReadIndex is skipped, because the call's first read did it."""
         self._service.read_now(Group(self, [tag], [command], deadline_ms=call.deadline_ms, caller=call.caller))
 
     def _encode_page(self, tag: int, call: _Pending, long_range: LongRange, following: Command | None) -> None:

@@ -1,4 +1,4 @@
-"""etcd's Election service: the member runs the election recipe for the client (lock.py)."""
+"""etcd's Election service. The member campaigns on behalf of its client, using the same queue as locks (lock.py)."""
 
 import asyncio
 from contextlib import aclosing
@@ -91,17 +91,17 @@ async def observe(
         except WatchInterrupted as interrupted:
             if isinstance(interrupted.error, ShuttingDown | PermissionDenied):
                 raise RpcError(*recipe_status(interrupted.error)) from None
-            # The loop reads the elected leader again. That read raises an error if the cluster has no Raft leader for
-            # too long. Values that were compacted in the meantime are never sent.
+            # The watch was interrupted, so the loop reads the election's winner again. That read raises an error if
+            # there is no Raft leader for too long. Proclaimed values that were compacted in the meantime are skipped.
             await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 async def _leader_values(
     server: EtcdServer, call: RpcCall, name: bytes
 ) -> AsyncGenerator[tuple[KeyValueItems, Revision], None]:
-    """Yield each value of the leader's key until the key is deleted, with a revision for the response header.
+    """Yield each value of the election winner's key until it is deleted, with a revision for the response header.
 
-    If there is no leader, wait for the next one.
+    If the election has no winner, wait for the next one.
     """
     prefix = recipes.prefix_of(name)
     answer = await retry_until_known(server, recipes.oldest_command(name), call.caller)

@@ -139,11 +139,11 @@ class _Batch:
         self.api.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
 
     def _renewable(self, lease_id: int) -> int:
-        """The lease id to send to the leader.
+        """The lease id to send to the leader for renewal.
 
-        A lease from before a restore or a recovery is sent as 0, which the leader reports as expired.
-
-        Clients of etcd do not compare cluster ids. So only an expired lease tells them that their locks may be gone.
+        A lease that predates a restore from backup or a disaster recovery is sent as 0, which the leader reports as
+        expired. Its client may have lost its locks. The expiry is the only way to tell it so, because clients of etcd
+        do not notice that the cluster id has changed.
         """
         lease = self.api.view.leases.get(lease_id)
         return 0 if lease is not None and lease.is_restored else lease_id

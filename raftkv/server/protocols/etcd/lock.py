@@ -1,9 +1,9 @@
 """etcd's Lock service, and the queue that it shares with elections. The member waits in the queue for its client.
 
-The wait survives a change of leader: idempotent commands are repeated, and watches start again at the revision they had
-reached. It ends only if no leader is found for as long as a request may take. Then, and if the client cancels the call,
-the queue entry is deleted in the background, so that an abandoned entry does not block the queue. If that fails too,
-the entry ends with its lease.
+The wait survives a change of Raft leader: idempotent commands are repeated, and watches resume at the revision they had
+reached. The wait fails if there is no leader for a whole request timeout. After a failed or cancelled call, the queue
+entry is deleted in the background, so that it does not block the queue. If that delete fails, the entry expires with
+its lease.
 """
 
 import asyncio
@@ -81,7 +81,10 @@ async def lease_or_new(server: EtcdServer, caller: Caller, lease: int) -> int:
 
 
 async def enter(server: EtcdServer, caller: Caller, name: bytes, lease: int, value: bytes) -> QueueEntry:
-    """Enter the queue, or find the entry of this lease. Raises RaftKVError; then no entry stays behind."""
+    """Add an entry for this lease to the queue of a lock or election, or find the entry that the lease already has.
+
+    Raises RaftKVError. If the failed write may have created the entry, the entry is deleted in the background.
+    """
     entering = asyncio.get_running_loop().create_task(
         retry_until_known(server, recipes.enter_command(name, lease, value), caller)
     )
@@ -97,9 +100,9 @@ async def enter(server: EtcdServer, caller: Caller, name: bytes, lease: int, val
 
 
 def leave_in_background(server: EtcdServer, entry: QueueEntry) -> "asyncio.Task[None]":
-    """Delete the entry of a call that was cancelled or has failed.
+    """Delete the queue entry of a lock or election call that was cancelled or has failed.
 
-    The member deletes it with its own permissions, because the user may have lost the login or the permission.
+    The member uses its own permissions, because the user's login or permissions may no longer be valid.
     """
     return _run_in_background(server, _leave(server, entry))
 
@@ -109,7 +112,8 @@ async def wait_until_first(
 ) -> Revision:
     """Wait until the entry is the first in the queue. Returns the store's revision then.
 
-    Raises RpcError with `lost` if the entry was deleted, and RaftKVError. Then the entry is deleted in the background.
+    Raises RpcError with the status `lost` if the entry disappears during the wait, and RaftKVError if a request fails.
+    After any error, a background task removes the entry from the queue.
     """
     if entry.is_first:
         return entry.store_revision
@@ -182,15 +186,18 @@ async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: in
     """Delete the queue entry of this lease, at whatever revision it was created.
 
     That is safe because no other client has an entry with this lease. The delete runs with the user's permissions, not
-    the member's. Otherwise a user who was not allowed to create the key could have it deleted. The delete works even if
-    the user's login has become invalid.
+    the member's. Otherwise a user could delete a forbidden key by making a lock call that fails. The delete works even
+    if the user's login has become invalid.
     """
     user = caller if caller.user is None else Caller(caller.user, NEVER_OUTDATED)
     await retry_until_known(server, builders.delete(recipes.key_of(name, lease)), user)
 
 
 def _run_in_background(server: EtcdServer, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-    """Run a clean-up that no call waits for. A failure is logged, and the entry then expires with its lease."""
+    """Run `work`, which deletes a queue entry, as a background task.
+
+    If the task fails, the error is logged, and the entry stays until its lease expires.
+    """
     task = asyncio.get_running_loop().create_task(work)
     server.background_tasks.add(task)
     task.add_done_callback(lambda done: _on_background_task_done(server, done))

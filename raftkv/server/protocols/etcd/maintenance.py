@@ -55,7 +55,7 @@ def status_response(status: MemberStatus, ids: HeaderIds) -> rpc.StatusResponse:
 
 
 def alarm_text(number: int, kind: int) -> str:
-    """The alarm as Go prints the message: without fields that are zero, and with a space at the end."""
+    """Format an alarm as etcd prints its protobuf message: a member id of 0 is left out, and a space ends the text."""
     return (f"memberID:{number} " if number else "") + f"alarm:{rpc.AlarmType.Name(kind)} "
 
 
@@ -76,7 +76,8 @@ def downgrade_target(version: str) -> str:
 
 
 _READ_EVERYTHING: Final = [BACKUP_OPEN]  # a hash covers all data, so it needs the permission for a backup
-# This replaces a hash of 0, which JSON would omit. etcd's hash of an empty store is not 0 either.
+# A hash of 0 is reported as this value, because the JSON gateway omits fields that are 0. etcd does not report 0 for an
+# empty store either.
 HASH_OF_NOTHING: Final = 1
 PIECE_BYTES: Final = 256 * 1024  # hashing this much takes well below a millisecond
 
@@ -170,7 +171,7 @@ async def snapshot(
 ) -> AsyncGenerator[rpc.SnapshotResponse, None]:
     """Stream a backup, once a quorum has confirmed that this member is current.
 
-    Reading pauses while the client does not read.
+    The stream pauses while the client is not reading its responses.
     """
     authorize_audited(server, [BACKUP_OPEN], call.caller)
     # BACKUP_OPEN is refused during an election. The read barrier waits until any election is over.

@@ -1,4 +1,4 @@
-"""Counts the items of a request of etcd's API before it is decoded.
+"""Counts the items (fields and list elements) of a request of etcd's API before it is decoded.
 
 A request of two megabytes can consist of a million empty messages. To decode them takes 100 MB of memory, and in JSON
 several seconds.
@@ -26,13 +26,16 @@ def message_bytes_max(limits: Limits) -> int:
 
 
 def check_items(data: bytes, request_type: Any, limits: Limits) -> None:
-    """Raises TooManyOperations or RequestTooLarge if a protobuf message has more items than any valid one."""
+    """Raises TooManyOperations or RequestTooLarge if a protobuf message has more fields than any valid request."""
     if len(data) > SMALL_BYTES and _has_more(data, request_type.DESCRIPTOR, request_items_max(limits)):
         raise _refusal(request_type)
 
 
 def check_json_items(data: bytes, request_type: Any, limits: Limits) -> None:
-    """Like `check_items`, for JSON. It counts commas and opening brackets, which base64 values never contain."""
+    """Refuse a JSON request with too many fields and list elements, without decoding it.
+
+    Their number is estimated by counting commas and opening brackets, which base64 values never contain.
+    """
     if len(data) > SMALL_BYTES and sum(map(data.count, (b",", b"{", b"["))) > request_items_max(limits):
         raise _refusal(request_type)
 

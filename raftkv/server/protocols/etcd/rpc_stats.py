@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from typing import Final, Mapping
 
 STATUSES: Final = 17  # gRPC's statuses, 0 to 16
-# Clients can send any version string, so versions beyond this number are counted together.
+# At most this many client versions get a counter of their own, because clients can send any version string. All further
+# versions share one counter.
 CLIENT_VERSIONS_MAX: Final = 32
 UNARY: Final = "unary"
 UNKNOWN_VERSION: Final = "unknown"

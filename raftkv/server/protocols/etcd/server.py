@@ -69,9 +69,9 @@ class EtcdServer:
     def refusal(self, metadata: Mapping[str, str]) -> Status | None:
         """The error of a call that requires a leader (metadata `hasleader`) while this member has none; otherwise None.
 
-        During a failover, a call waits instead of being refused. The clients of a crashed leader reconnect at just that
-        time, and Go's client gives up a watch after `no leader`. etcd does not refuse them either, because its members
-        have not noticed the crash by then.
+        Calls are not refused during the first election timeout without a leader. A crashed leader's clients reconnect
+        during that time, and Go's client never reopens a watch that was refused with `no leader`. etcd accepts such
+        calls too, because its members have not noticed the crash yet.
         """
         if requires_leader(metadata) and self.api.service.is_leaderless:
             return status_of(NotLeader())
@@ -84,12 +84,13 @@ class EtcdServer:
 
         `found` is called once, usually before this returns.
 
-        Every call of gRPC and of the JSON gateway starts here, except gRPC's health checks. So this is where a member
-        without a store refuses them (replica/no_store.py).
+        Every call of gRPC and of the JSON gateway starts here, except gRPC's health checks. So calls are also refused
+        here while this member's store does not hold the cluster's data yet, for example during startup
+        (replica/no_store.py).
         """
         if (refusal := self.api.service.refusal_without_store()) is not None:
-            # As in etcd, calls wait for a member that is just starting. They do not wait for a snapshot, which would
-            # take too long.
+            # As in etcd, a call waits while this member is starting up. If the member needs a snapshot first, the call
+            # is refused at once, because that wait would be too long.
             is_starting = self.api.service.no_store in (NoStore.FOUNDING, NoStore.REPLAYING)
             loop = asyncio.get_running_loop()
             deadline = deadline or loop.time() + START_S_MAX
@@ -104,7 +105,10 @@ class EtcdServer:
 
 
 class Procedure(NamedTuple):
-    """A method of the etcd API that is not a single command. `gateway` lists its paths after /v3."""
+    """An RPC that needs its own handler, because it does not translate to a single raftkv command.
+
+    `gateway` lists its URL paths in the JSON gateway, without the prefix /v3.
+    """
 
     path: str
     gateway: tuple[str, ...]
@@ -116,7 +120,7 @@ class Procedure(NamedTuple):
 
 
 def token_of(metadata: Mapping[str, str]) -> str | None:
-    """The token of a call, with or without the prefix `Bearer`, which browsers need for WebSockets."""
+    """The auth token of a call. It may have the prefix `Bearer`, which browsers need for WebSockets."""
     for name in TOKEN_NAMES:
         token = metadata.get(name)
         if token:
@@ -132,8 +136,9 @@ def requires_leader(metadata: Mapping[str, str]) -> bool:
 def stream_status(error: RaftKVError, metadata: Mapping[str, str]) -> Status:
     """The status with which an error ends or refuses a stream.
 
-    Go's and Java's clients never reopen a watch that has ended with `no leader`. So a call gets that text only if it
-    requires a leader and the error is retriable. Other calls get a timeout instead, after which these clients retry.
+    Go's and Java's clients never reopen a watch that has ended with `no leader`. So that text is sent only if the
+    client asked for it (`WithRequireLeader`) and the error is retriable. Otherwise it is replaced by a timeout status,
+    after which these clients do reopen the watch.
     """
     status = status_of(error)
     if status == status_of(NotLeader()) and not (requires_leader(metadata) and is_retriable(error)):

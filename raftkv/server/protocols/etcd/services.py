@@ -74,7 +74,8 @@ _OPENED: Final = (
     ),
 )
 
-# LeaseKeepAlive is in both METHODS and _OPENED. The stream in _OPENED comes later, so it replaces the Method.
+# LeaseKeepAlive is listed twice: as a single command in METHODS, and as a stream in _OPENED. _OPENED comes last, so the
+# stream wins.
 PROCEDURES: Final[dict[str, Method | Procedure]] = {
     one.path: one for table in (METHODS, AUTH_METHODS, _OPENED) for one in table
 }

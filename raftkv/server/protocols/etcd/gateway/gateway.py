@@ -1,8 +1,8 @@
 """etcd's JSON gateway: the methods of the etcd API as POSTs of JSON, on the HTTP side of the client port.
 
-Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/reference/etcd-compat.md). All connections
-share one CommandBatcher, so the commands of one iteration of the event loop share a log entry. Other unary methods open
-their Procedure. Streams are in streams.py.
+Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/reference/etcd-compat.md). A call that
+translates to one raftkv command goes to a CommandBatcher. All connections share it, so the writes of one event loop
+iteration share a log entry. Any other unary call gets its own handler (see Procedure). Streams are in streams.py.
 """
 
 import asyncio

@@ -94,7 +94,7 @@ def plain_response(status_code: int, text: str) -> web.Response:
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
-    """The gRPC metadata of the call: the token, and the headers with the gateway's prefix."""
+    """The gRPC metadata of the call: the auth token, and the HTTP headers that start with `Grpc-Metadata-`."""
     metadata = {}
     for name, value in headers.items():
         lowered = name.lower()
@@ -152,7 +152,8 @@ async def read_request(request: web.BaseRequest, request_type: type[Message], li
     limit = body_bytes_max(limits)
     if (request.content_length or 0) > limit:
         raise too_large(request.content_length or 0, limits)
-    if request.content.is_eof():  # The body has already arrived, so it is no larger than one read of the socket.
+    # A body that has already arrived needs no further size check: it is no larger than one read of the socket.
+    if request.content.is_eof():
         body = request.content.read_nowait()
     else:
         await expect_body(request)

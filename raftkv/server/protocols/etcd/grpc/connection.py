@@ -71,8 +71,8 @@ if TYPE_CHECKING:
 
 # A closing connection is aborted after this time if its client does not read the last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# A gRPC connection may process requests for this many time slices (budgets/turns.py) before it yields. Its calls take
-# longer than native requests, and gain more from being batched.
+# A gRPC connection may process requests for this many time slices (budgets/turns.py) before it yields to the event
+# loop. gRPC calls take longer than requests of raftkv's native protocol, and gain more from being batched.
 SLICES: Final = 4
 # A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
 LARGE_READ_BYTES: Final = 32 * 1024
@@ -326,7 +326,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         # After this time, the remaining HTTP/2 frames wait for a later iteration of the event loop.
         self._slice_ends_s = 0.0
         self._has_turn = False  # A call of `_continue` is scheduled.
-        self._waiting_bytes = 0  # The bytes of unprocessed HTTP/2 frames that are counted in the budget.
+        self._waiting_bytes = 0  # The bytes of unprocessed HTTP/2 frames that are charged to `_buffer_budget`.
         self.http2: Connection[RoutedRequest] = Connection(
             self,
             self._route,
@@ -390,9 +390,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._keepalive is not None:
             self._keepalive.received_at = now
         self._counts.received_bytes += len(data)
-        # A large read is deferred if the time slice of this loop iteration is used up and the buffer budget has room
-        # for the data. The suspended HTTP/2 layer then only buffers the data, and `_continue` processes it in a later
-        # iteration. Every other read is processed now.
+        # Connections share a time slice in each event loop iteration. Once it is used up, a large read is only
+        # buffered, and `_continue` processes it in a later iteration. If the buffer budget has no room for the data, it
+        # is processed now.
         if len(data) >= LARGE_READ_BYTES and self._turns.is_over and self._buffer_budget.has_room(len(data)):
             self.http2.suspend()
         self._receive(data, int(now * 1000))
@@ -425,10 +425,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._turns.use(began_s)
 
     def _count_waiting(self) -> None:
-        """Count the bytes of unprocessed frames in the budget.
+        """Charge the bytes of unprocessed HTTP/2 frames to the buffer budget.
 
-        Any read may end within a frame, so nothing is refused here. The client port ends connections that stall,
-        through `end_unfinished`.
+        Nothing is refused here even if the budget is exceeded, because it is normal for a socket read to end in the
+        middle of a frame. If the client then stalls, the client port closes the connection through `end_unfinished`.
         """
         waiting_bytes = self.http2.waiting_bytes
         if waiting_bytes != self._waiting_bytes:
@@ -488,8 +488,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if transport is None or transport.is_closing():
             return
         must_pause = self._is_full()
-        # HTTP/2 frames that were deferred must be processed before the socket is read again. While the connection is at
-        # its limits (`_is_full`), they are not scheduled: it must first send enough responses.
+        # Deferred HTTP/2 frames must be processed before the socket is read again. Their processing is scheduled only
+        # once the connection has sent enough responses to be below its limits (`_is_full`).
         if self.http2.is_suspended:
             if not must_pause and not self._has_turn:
                 self._has_turn = True
@@ -575,7 +575,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     ) -> None:
         """Continue or refuse a call once its caller is known.
 
-        This usually runs within `on_request`. It runs later if this member has yet to apply the token's log entry.
+        This usually runs within `on_request`. It runs later if this member has not yet applied the log entry that
+        created the caller's auth token.
         """
         if stream.context is not call:
             return
@@ -615,8 +616,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def on_data(self, stream: Stream, data: bytes) -> None:
         call = stream.context
-        # A command is submitted once its message is complete. An open procedure gets each message as it arrives. A
-        # procedure that waits for authentication only buffers the bytes. Data of a refused call is dropped.
+        # The data is handled by the state of its call. A single-command call collects its one message. A call with a
+        # running handler passes on each message. A call that still waits for authentication before its handler can
+        # start only buffers the bytes. A refused call drops them.
         if type(call) is CommandCall:
             self._receive_command(stream, call, data)
         elif type(call) is ProcedureCall:
@@ -823,9 +825,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     @property
     def unfinished_bytes(self) -> int:
-        """The bytes of incomplete frames and messages, and of the few calls that wait for authentication.
+        """The buffered request bytes: incomplete HTTP/2 frames and messages, and calls that wait for authentication.
 
-        It is 0 while reading is paused, because the client is not the cause of the delay then.
+        The client port uses this to detect stalled clients. It is 0 while the server has paused reading, because the
+        client is not the cause of the delay then.
         """
         return 0 if self._reading_paused else self._buffer_budget.bytes
 

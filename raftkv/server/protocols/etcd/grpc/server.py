@@ -14,7 +14,8 @@ from raftkv.wire.http2.flood_guard import TokenBucket
 CHECK_INTERVAL_S: Final = 0.5
 GOAWAY_GRACE_S: Final = 0.1  # This allows one round trip, so that clients read the GOAWAY before new calls are refused.
 
-FINISH_S_MAX: Final = 1.0  # At shutdown, a call that takes longer fails with the error that this member has stopped.
+# Shutdown waits this long for open unary calls. The remaining ones fail with a "stopped" error.
+FINISH_S_MAX: Final = 1.0
 FINISH_POLL_S: Final = 0.005
 
 
@@ -37,8 +38,8 @@ class GrpcServer:
         self.keepalive = keepalive
         per_second = server.api.limits.gzip_bytes_per_second_max
         self.buffer_budget = buffer_budget or BufferBudget(server.api.limits.http2_partial_bytes_total_max)
-        # This limits the rate of decompressed bytes. The burst is small: a compressed message of 2 KB can block the
-        # event loop for 5 ms.
+        # This limits how many bytes are decompressed per second. The allowed burst is kept small, because decompressing
+        # a message of only 2 KB can block the event loop for 5 ms.
         self.inflate_budget = TokenBucket(per_second // 4, per_second)
         self.turns = turns or RequestTurns()
         self._leader_wait_s = leader_wait_ms / 1000

@@ -47,7 +47,10 @@ def encoded_put(answer: Answer, headers: Headers) -> bytes:
 
 
 def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
-    """Encode the response to a GET. Returns None for a RANGE, because direct encoding would not speed it up."""
+    """Encode the response to a GET without building a protobuf object.
+
+    Returns None for a RANGE, which would not be faster this way.
+    """
     if len(answer) != 3:
         return None
     found = answer[2]

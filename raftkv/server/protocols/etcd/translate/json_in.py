@@ -3,8 +3,8 @@
 It follows the rules of the Go library in etcd 3.5, which differ from those of protobuf's own parser.
 
 Fields have their name in the .proto file or its camel case; unknown fields are ignored, and null counts as absent.
-64-bit integers are numbers or strings, bytes are base64 with padding, enums are names or numbers. Of two members of a
-oneof the later one counts.
+64-bit integers are numbers or strings, bytes are base64 with padding, enums are names or numbers. If two fields of a
+oneof are set, the later one wins.
 """
 
 import binascii
@@ -98,7 +98,8 @@ def _fill(message: Message, value: Any, depth: int) -> None:
             _fill_list(getattr(message, field.name), field, item, depth)
         elif field.is_message:
             inner = getattr(message, field.name)
-            inner.Clear()  # If the field occurs in both spellings, the later one replaces the earlier.
+            # A field may occur under both its .proto name and its camel case name. The one assigned later wins.
+            inner.Clear()
             inner.SetInParent()
             _fill(inner, item, depth - 1)
         else:
@@ -188,8 +189,8 @@ def _read_bytes(value: Any) -> bytes:
             raise ValueError("wrong padding")
         return binascii.a2b_base64(value, strict_mode=True)
     except ValueError:
-        # The offset is the start of the last base64 group. Go reports the same for truncated data, the most frequent
-        # error.
+        # The reported offset is always the start of the last four-character base64 block. That matches Go's message for
+        # truncated data, which is the most frequent error.
         raise BadJson(f"illegal base64 data at input byte {max(0, len(value) - 1) // 4 * 4}") from None
 
 
@@ -224,7 +225,10 @@ class MessageStream:
         return not self._buffer.strip()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The objects that are complete now. Raises BadJson after them if the next one is invalid or too large."""
+        """Add `data` to the buffer, and yield each JSON object that is now complete.
+
+        Raises BadJson on reaching an object that is invalid or too large.
+        """
         self._buffer += data
         while (end := self._find_end()) is not None:
             found = bytes(self._buffer[:end])

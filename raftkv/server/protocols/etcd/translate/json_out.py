@@ -142,7 +142,7 @@ def _items(key: bytes, create_revision: int, mod_revision: int, version: int, le
 
 
 def write_range(long_range: LongRange) -> list[bytes]:
-    """The RangeResponse made of JSON parts. They are not joined, because that would take the memory twice."""
+    """The RangeResponse in JSON, as a list of byte strings. Joining them would double the memory used."""
     head = long_range.head
     parts = [f'{{"header":{_header(head.header)},"kvs":['.encode()]
     for part in long_range.parts:

@@ -28,10 +28,10 @@ EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-val
 
 
 def next_page(command: Command, answer: Answer, *, serializable: bool = False) -> Command | None:
-    """The RANGE that continues where `answer` was cut; None if it is complete, or cut at the limit of the request.
+    """The RANGE command for the page after `answer`; None if the range is complete or the client's limit is reached.
 
-    `serializable`: this page needs no confirmation by the leader, even if the first one did.
-    Raises RequestTooLarge if the order is not by key, because then the next key is unknown.
+    With `serializable`, the page is read without ReadIndex, even if the first page used it. Raises RequestTooLarge if
+    the range is not sorted by key, because the start of the next page is then unknown.
     """
     _, flags, key, range_end, limit, revision, order, target, *bounds = command
     _, header_revision, key_values, more, _ = answer
@@ -102,5 +102,5 @@ def protobuf_part(key_values: Sequence[Any]) -> bytes:
 
 
 def protobuf_parts(long_range: LongRange) -> list[bytes]:
-    """The RangeResponse made of protobuf parts. They are not joined, because that would take the memory twice."""
+    """The encoded RangeResponse, as a list of byte strings. Joining them would double the memory used."""
     return [long_range.head.SerializeToString(), *long_range.parts]
