@@ -23,7 +23,7 @@ INTERVAL_S: Final = 10.0
 
 
 class LongRanges:
-    """Builds local indexes for the large key ranges that other members have indexed. `ask_others` lists those."""
+    """Indexes the large key ranges that other members have indexed. `ask_others` returns those ranges."""
 
     def __init__(self, api: LocalApi, ask_others: Callable[[], Awaitable[Sequence[KeptRange]]]) -> None:
         self._api = api
@@ -71,7 +71,8 @@ class LongRanges:
 def _should_add(wanted: KeptRange, kept: Sequence[KeptRange]) -> bool:
     """Whether this member should index the range: it has no complete index for it yet, and one would fit.
 
-    The new index must not evict another one. Otherwise the members would keep copying evicted ranges from each other.
+    The total size of a member's range indexes is limited, and the new one must not evict another. Otherwise the member
+    would rebuild the evicted index as soon as a peer lists it, without end.
     """
     sizes = [wanted.keys]
     for own in kept:

@@ -27,7 +27,7 @@ from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET
 
 log = logging.getLogger("raftkv.directory")
 
-# The pause before the first save, so that an `rm -r` that is still running does not delete the file.
+# The member waits this long before it writes the backup, so that an `rm -r` that is still running does not delete it.
 PAUSE_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.01
@@ -87,7 +87,8 @@ async def _commit(member: Member) -> None:
     while store.is_applying:
         index = store.applied_index + 1
         store.apply_step(member.raft.held_entries(index, index, 1)[0])
-    # These entries need not be durable in the local log first, because they are committed in the cluster.
+    # Write the applied entries to the store file without waiting for the local log to be synced. That is safe,
+    # because Raft has already committed them.
     while store.durable_applied_index < store.applied_index and (job := store.start_commit()) is not None:
         try:
             await loop.run_in_executor(storage.commit_thread, job.run)
@@ -112,7 +113,7 @@ async def _write_backup(member: Member) -> tuple[Path, int]:
 
 
 def _finish(partial: Path, target: Path) -> None:
-    """Turn a copy of the store into a backup in place, because the disk may have no room for a second copy."""
+    """Turn the copied store file into a backup by appending a trailer. The disk may have no room for another copy."""
     with partial.open("r+b") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         file.write(trailer(file.tell(), digest))

@@ -57,8 +57,8 @@ FULL_DISK_RETRY_SECONDS = 1.0
 # SIGHUP stops a member only if it runs in a terminal, because closing the terminal sends it. For a daemon, SIGHUP
 # usually means "reload". A member reloads its files automatically, so as a daemon it ignores the signal.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
-# The time for transferring leadership and finishing requests. A shutdown may take 5 s; closing and syncing use the
-# rest.
+# A shutdown gets this long to transfer leadership and finish requests. The rest of its 5 s limit is for closing
+# connections and syncing.
 SHUTDOWN_SECONDS = 4.0
 
 
@@ -114,7 +114,8 @@ def run(config: DaemonConfig) -> int:
 def _exit_at(number: signal.Signals) -> Any:
     """Make this signal exit the process at once, and return the previous handler.
 
-    Before the member runs, it has no leadership to transfer, and the next start repairs any unfinished work.
+    This is used while the member is starting. It has no leadership to transfer yet, and the next start repairs any
+    unfinished work.
     """
     return signal.signal(number, lambda *_: _exit(0))
 
@@ -172,7 +173,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         ends.append(member.second_cluster)
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        # If the member's files were deleted, any error may follow. Self-repair must not treat that as corruption.
+        # Deleting a running member's files can cause any error. Skip self-repair then, because it would mistake the
+        # error for corruption.
         if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was
             # acknowledged.
@@ -201,8 +203,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
-        # A member that was removed also goes through the loop again. An operator may have added it back while it was
-        # down, and `prepare_membership` checks that.
+        # The loop now restarts the member, even if it was removed from the cluster. `prepare_membership` then checks
+        # whether an operator has added it back, which may have happened while it was down.
         if member.rejected.done():
             forget_membership(directory, membership)
 

@@ -1,7 +1,7 @@
-"""A back end (engine) for the asyncio client that runs its methods inside a member, on behalf of one user.
+"""Lets code inside a member use the asyncio client's API on behalf of one user, without a network connection.
 
-So the web console and the background maintenance of job queues can use the client's recipes unchanged. All access rules
-still apply.
+The web console and the background maintenance of job queues thus reuse the client's high-level code (recipes)
+unchanged. All access rules still apply.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ def _refuse(*_: object) -> NoReturn:
 
 
 class MemberEngine:
-    """An AsyncEngine (client/engine.py) for single commands.
+    """A back end for the asyncio client (AsyncEngine in client/engine.py) that runs single commands in this member.
 
     With `reads_here`, reads are answered from this member's applied state, without asking the leader.
     """
@@ -81,7 +81,8 @@ class MemberEngine:
             return [OK, self._api.view.members()]
         if self._reads_here and command[0] in READS:
             command[1] |= SERIALIZABLE
-            await asyncio.sleep(0)  # Such a read never yields by itself, and a console page may need hundreds of them.
+            # A local read never yields to the event loop by itself, and one web console page may need hundreds of them.
+            await asyncio.sleep(0)
         if command[0] == LEASE_TTL and not self._api.view.knows_leader:
             return self._lease_without_leader(command)
         timeout_ms: Milliseconds = round(1000 * (TIMEOUT_S if timeout_s is None else timeout_s))

@@ -27,7 +27,7 @@ from raftkv.server.wal.preallocation import is_full
 
 log = logging.getLogger("raftkv.preflight")
 
-# Address space besides the store's map: interpreter, libraries, thread stacks, buffers.
+# The address space needed besides LMDB's memory map: for the interpreter, libraries, thread stacks and buffers.
 _ADDRESS_SPACE_RESERVED_BYTES: Final = 2 * GIB
 _DISK_FREE_BYTES_MIN: Final = 2 * GIB
 _MEMORY_BYTES_MIN: Final = 512 * MIB
@@ -36,8 +36,8 @@ _GROUP_BYTES_MIN: Final = 64 * MIB
 _START_BYTES: Final = 36 * MIB  # The memory needed at startup, besides what is read from the log.
 _STACKS_BYTES: Final = 80 * MIB  # The thread stacks. ulimit -d counts them in full, although they are hardly used.
 _PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # With a lower `ulimit -d`, the member cannot even start.
-# A member has threads for the log, commits, snapshots (two, and one in LMDB) and logins, and four for name lookups. The
-# rest is spare.
+# A member needs one thread each for the log, store commits and logins, three for snapshots (one of them inside LMDB),
+# and four for DNS lookups. The rest are spare.
 THREADS: Final = 12
 _FSYNC_MS_MAX: Final = 10.0
 _FSYNC_WRITES: Final = 9

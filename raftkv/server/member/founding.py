@@ -29,8 +29,8 @@ class Answer(enum.Enum):
     """What a member without data has learned about another member."""
 
     EMPTY = enum.auto()  # The peer belongs to no cluster yet.
-    # The peer has data, but its answer does not show whether this member has run before. The peer may have lost its
-    # store, and with it the list of members.
+    # The peer has data, but does not say whether this member has run in its cluster before. That happens, for example,
+    # if the peer has lost its store, which holds the member list.
     HAS_DATA = enum.auto()
     CLUSTER_EXISTS = enum.auto()  # The peer belongs to a cluster that does not accept this data directory.
     LEADS = enum.auto()  # The peer is the leader, and accepts this member as a founder that has never started before.
@@ -45,7 +45,10 @@ class Action(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """An action and the members behind it: for WAIT those to wait for, for JOIN those that report a cluster."""
+    """What a member without data does next, and because of which peers.
+
+    For WAIT, `members` are the peers to wait for. For JOIN, they are the peers that report an existing cluster.
+    """
 
     action: Action
     members: tuple[str, ...] = ()
@@ -93,12 +96,12 @@ class FoundingWait:
         self._log_at = now() + QUIET_SECONDS
 
     def on_hello(self, hello: Hello) -> None:
-        """A member with the same cluster name has sent a Hello, on a connection in either direction."""
+        """Record the handshake (Hello) of a peer with the same cluster name, whichever side opened the connection."""
         if hello.node_id in self._others:
             self._cluster_ids[hello.node_id] = hello.cluster_id
         elif hello.cluster_id:
-            # The sender has a cluster id but is not in `initial_cluster`. So a cluster already exists, and it lists a
-            # member at this member's address.
+            # The sender already belongs to a cluster, and is not in `initial_cluster`. It has connected here, so that
+            # cluster has a member at this address. This member must not bootstrap a second cluster.
             self.on_cluster_found(hello.name)
 
     def on_cluster_found(self, witness: str) -> None:
@@ -114,9 +117,9 @@ class FoundingWait:
         return decide_founding(self._others.values(), self._answers(), self._without)
 
     def _answers(self) -> dict[str, Answer]:
-        """Each peer's answer, by name.
+        """What each peer's handshake has revealed about its data, by peer name.
 
-        EMPTY counts only while the peer is connected, because a stopped peer may come back with data.
+        EMPTY (no data) counts only while the peer is connected, because a stopped peer may come back with data.
         """
         answers = {self._witness: Answer.CLUSTER_EXISTS} if self._witness else {}
         for node_id, link in self._links().items():

@@ -61,7 +61,8 @@ FILE_NAME: Final = "joining.json"
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 # Retrying does not help after these errors.
 _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
-# The messages of these errors advise on options of the client. A member has other options, so `join` rewrites them.
+# These errors tell the user to set login options that only the client has. So `join` replaces their messages with
+# advice about the member's `join_user` setting.
 _LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
 
 
@@ -73,7 +74,7 @@ class NoMembership(enum.Enum):
 
 
 async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | NoMembership:
-    """The membership of this data directory: the saved one, or that of a founding member. Raises RaftKVError.
+    """Load the saved membership, or create one if this member bootstraps the cluster. Raises RaftKVError.
 
     The data of a member that was removed and added again is deleted here.
     """
@@ -114,7 +115,7 @@ def found(config: DaemonConfig) -> Membership:
 
 
 def forget_membership(directory: DataDirectory, membership: Membership) -> None:
-    """Delete the data of a member that the cluster does not accept any more. The next start joins."""
+    """Delete the data of a member that the cluster no longer accepts, so that it can join as a new member."""
     incarnation = secrets.randbits(62) or 1
     json_files.write(directory.path / FILE_NAME, {"incarnation": incarnation, "forgets": membership.incarnation})
     _delete_data(directory)
@@ -141,12 +142,12 @@ async def join(
 
     Retries until there is an answer, and calls `on_waiting` with the reason after a failed attempt.
 
-    A member that has lost its data joins with a new id, and only after an operator has removed its old id. The members
-    that still have their data commit that removal. With `initial_cluster` set, this function waits for the removal
-    instead of failing. The new member begins as a learner, and votes once it holds the log.
+    A member that has lost its data joins as a learner with a new id, and votes once it holds the log. An operator must
+    first remove its old id, and the members that still have their data commit that removal. With `initial_cluster` set,
+    this function waits for the removal instead of failing.
 
-    If such a member reaches no other member at startup, it first tries to bootstrap the cluster. Its peers then refuse
-    its new incarnation (the random id of its data directory), and it also ends up calling this function.
+    If a member without data reaches no peer at startup, it first tries to bootstrap the cluster. It calls this function
+    later, when the peers refuse its new incarnation (the random id of its data directory).
     """
     assert config.join, "there is a member to ask"
     # Save the incarnation (the data directory's random id) before sending it. A retry after a crash then sends the same
@@ -184,7 +185,8 @@ async def join(
                 leaders.append(leader["address"])
                 if not is_named:
                     continue
-                # The supposed leader redirects again. Pause first: during an election, two members may name each other.
+                # The member that was named as leader redirects, too. Sleep before following this redirect, because
+                # during an election two members may redirect to each other.
             reason = f"{address}: {refusal.message}{_advice(refusal, config)}"
             is_news, refused_by = True, address
         _say(said, reason)
@@ -229,7 +231,7 @@ async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]
     """
     while True:
         await asyncio.sleep(SEARCH_AGAIN_SECONDS)
-        # A cluster with another name does not end the wait. The next start fails with a message about it.
+        # Keep waiting if the cluster at a `join` address has another name. That error is raised at the next start.
         with contextlib.suppress(ClusterMismatch, ConfigError):
             if address := await _find_cluster(config):
                 on_found(address)
@@ -288,9 +290,10 @@ def is_second_cluster(answer: Answer) -> bool:
 
 
 async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:
-    """Connect, log in, send the command and return its answer. Without a command, return the answer to the HELLO.
+    """Connect, log in, send the command and return its answer. Without a command, return the handshake's answer.
 
-    The daemon must not depend on the client library, so it speaks the native protocol itself. Raises one of _NO_ANSWER.
+    The server must not import the client library, so this function speaks raftkv's client protocol itself. Raises one
+    of _NO_ANSWER.
     """
     host, port = split_address(address)
     async with asyncio.timeout(ANSWER_SECONDS_MAX):
@@ -298,8 +301,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
         tls = client_tls(config)
         context = None if tls is None else tls.client()
         if context is not None and config.trusted_ca_file is None and config.peer_trusted_ca_file is not None:
-            # Fall back to the peer CA. A cluster with passwords leaves `trusted_ca_file` unset, because that setting
-            # also requires client certificates.
+            # Verify the other member with the peer CA instead. Clusters whose clients log in with passwords leave
+            # `trusted_ca_file` unset, because setting it makes client certificates mandatory.
             context.load_verify_locations(config.peer_trusted_ca_file)
         reader, writer = await asyncio.open_connection(host, port, ssl=context)
         try:
@@ -317,8 +320,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
                 if answer[0] != OK and answer[1] == Unreachable.code and not is_second_cluster(answer):
-                    # The other member is waiting too. Its message is not included in this error, because two waiting
-                    # members would nest each other's messages without end.
+                    # The other process is also waiting to join, and its error quotes the last error that it got. Do not
+                    # quote it in turn: two waiting members would nest each other's messages without end.
                     raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
                     break

@@ -131,8 +131,8 @@ class Leadership:
     ) -> None:
         """Transfer leadership while the disk is full, an fsync is stalled, or memory is short.
 
-        With a full disk or without memory, writes are refused. With a stalled disk, entries are committed by the
-        followers only, and this member cannot vote.
+        A leader that is short of disk space or memory refuses writes. A leader with a stalled fsync cannot vote, and
+        entries are committed only once a majority without it has saved them.
         """
         stalled_seconds = oldest_save_seconds if oldest_save_seconds > seconds_max and not is_full else 0.0
         if self.stalled_seconds and not stalled_seconds:
@@ -187,9 +187,9 @@ class Leadership:
     async def transfer_before_stop(self, deadline: float) -> None:
         """Before a shutdown, transfer leadership to the most caught-up voter that is not stopping too.
 
-        `deadline` is in seconds of `now`.
+        `deadline` is in seconds on the monotonic clock.
         """
-        # A candidate may already have the votes. Wait until it becomes leader, and then transfer.
+        # If this member is a candidate, it may be about to win. So wait for the election, and transfer if it wins.
         while self._now() < deadline and self._raft.role in (LEADER, CANDIDATE) and not self._is_stopped():
             is_leader = self._raft.role == LEADER
             if is_leader and not self._raft.is_transferring and not self.start_transfer("this member shuts down"):
@@ -200,8 +200,8 @@ class Leadership:
     async def drain(self, deadline: float) -> None:
         """Refuse new requests, and wait until those in progress are answered. Call it after `transfer_before_stop`."""
         self._service.begin_shutdown()
-        # Followers that do not know the new leader yet still forward to this member. Stay briefly to refuse their
-        # requests, so that they know that the requests were not executed.
+        # Followers that do not know the new leader yet still forward requests to this member. Keep running briefly: a
+        # refusal tells them that a request was not executed, but a closed connection would not.
         polls_left = POST_TRANSFER_POLLS if self._has_transferred else 0
         while self._now() < deadline and not self._is_stopped() and (polls_left > 0 or not self._service.is_idle):
             polls_left -= 1

@@ -38,7 +38,8 @@ log = logging.getLogger("raftkv.loop")
 
 HOUSEKEEPING_TICKS = 20  # This is half a second with 25 ms ticks.
 MEMORY_TICKS = 4
-# After a peer connects, `before_first_election` is called at once, and again after this delay (one heartbeat).
+# When a peer connects, a new member checks whether it may bootstrap the cluster. It repeats the check after this delay,
+# which is one heartbeat interval.
 FIRST_ELECTION_CHECK_SECONDS = 0.05
 
 
@@ -139,12 +140,13 @@ class ReplicaLoop:
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
-        # This callback checks whether the cluster may be bootstrapped. It may clear `founding`, or stop this member.
+        # This callback checks whether the cluster may be bootstrapped. It may end the wait for the other initial
+        # members, or stop this member.
         self.before_first_election: Callable[[], None] = lambda: None
         # This is set while the member waits for the other initial members. The core then gets no ticks or messages.
         self.founding: FoundingWait | None = None
-        # A restored sole voter sets this to False while it checks that no other cluster has the same name. The Raft
-        # core then gets no ticks, so it cannot start an election.
+        # After a restore from a backup, this is False while the member checks that no other cluster has the same name.
+        # The Raft core then gets no ticks, so the member, which is the only voter, cannot elect itself.
         self.may_elect = True
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
@@ -174,7 +176,7 @@ class ReplicaLoop:
         if self._tick_handle is not None:
             self._tick_handle.cancel()
 
-    # Events. Each one only updates state; `_turn` does the resulting work at the end of the loop iteration.
+    # Event handlers. They only update state. `_turn` does the resulting work at the end of the event loop iteration.
 
     def _wake(self) -> None:
         if not self._run_queue.is_awake and not self._stopped:
@@ -287,8 +289,8 @@ class ReplicaLoop:
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
         # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
-        # Cut the advice to replace the member from the message, because self-repair may still succeed. If it fails,
-        # main.py prints that advice.
+        # The message may tell the operator to replace this member. Omit that part, because the member may still repair
+        # itself. If the repair fails, main.py prints the advice.
         cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
         log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
@@ -406,7 +408,7 @@ class ReplicaLoop:
     def _check_catching_up(self, *, is_full: bool, is_stalled: bool) -> None:
         """Refuse reads while this member cannot save new entries, and so cannot catch up.
 
-        A full disk alone does not block reads, because the last log file has room for a while.
+        A full disk does not block reads at once, because new entries still fit into the current log file for a while.
         """
         service, storage = self._service, self._storage
         waits_for_snapshot = storage.lacks_room_for_snapshot or (storage.is_replacing and storage.full is not None)

@@ -75,7 +75,7 @@ class Member:
         draw_ticks: Callable[[int, int], int],
         store_damage: str = "",
     ) -> None:
-        """`store_damage`: why the member starts without its store, if it does (self_repair.py)."""
+        """If the store was damaged and the member starts without it, `store_damage` says why (self_repair.py)."""
         self.config, self.membership, self.directory = config, membership, directory
         self.cluster_name = membership.cluster_name
         self._loop = loop
@@ -355,9 +355,10 @@ class Member:
             self.rejected.set_result(None)
 
     def _store_version(self) -> object:
-        """The current store object, by which DirectoryWatch recognizes that the member has replaced its own store file.
+        """The current store object, or None while a snapshot or a defragmentation is replacing the store.
 
-        Installing a snapshot or defragmenting replaces both the file and the object. Meanwhile the result is None.
+        The member replaces the store file and this object together. So DirectoryWatch can tell such a replacement from
+        one made by another program, which leaves the object unchanged.
         """
         if self.raft.lacks_store:
             return NO_STORE
@@ -369,7 +370,7 @@ class Member:
         self.journal.check_files_if_idle()
 
     def _care_for_data(self, is_ready: Callable[[], bool]) -> None:
-        """Save the cluster id for a later repair, and clean up the damaged files of an earlier repair."""
+        """Save the cluster id in case the store is lost, and clean up damaged files that a self-repair has left."""
         cluster_id, path = self.storage.store.cluster_id, self.directory.path
         if cluster_id and not self.membership.cluster_id:
             # Save the cluster id outside the store, so that the member still recognizes its cluster if it loses the
@@ -380,8 +381,8 @@ class Member:
         if not self._is_whole and is_ready():
             self._is_whole = True
             self.storage.snapshot_thread.submit(on_whole, path)
-        # The disk has no room for the leader's snapshot. A damaged store may be discarded to make room, because the
-        # snapshot replaces its data.
+        # If the disk has no room for the leader's snapshot, a damaged store may be discarded to make room. The snapshot
+        # replaces that store's data anyway.
         if self.storage.lacks_room_for_snapshot:
             self.storage.snapshot_thread.submit(self.storage.put_damaged_store_aside)
         is_full = isinstance(self.service.write_block, NoSpace) and self._is_whole

@@ -54,7 +54,7 @@ class PeerRegistry:
             tls.known_members = self.known_members
 
     def known_members(self) -> dict[NodeId, tuple[str, str]]:
-        """Name and peer address of every member as recorded, not as announced in a Hello."""
+        """The recorded name and peer address of every member. Addresses announced in handshakes are not included."""
         found = self._membership.peers()
         for member in self._storage.store.members():
             address = member["peer_address"] or found.get(member["id"], ("", ""))[1]
@@ -80,12 +80,13 @@ class PeerRegistry:
         if store.is_removed(node_id):
             if hello.cluster_id:
                 return Refused(REMOVED, f"member {hello.name!r} {WORDS[REMOVED]}")
-            # A peer that sends no cluster id may still be a valid member of the cluster from which this one was
-            # recovered. So it does not get the code REMOVED, which would stop it permanently.
+            # A disaster recovery marks the members of the original cluster as removed. A peer that sends no cluster id
+            # may still be a valid member of that cluster. So it does not get REMOVED, which would stop it permanently.
             message = f"{not_a_member}, and does not know its cluster id yet"
         elif node_id in known or (hello.cluster_id and cluster_id):
             name = known[node_id][0] if node_id in known else hello.name
-            # Prefer the incarnation from the replicated member list: it is known even if the peer never connected here.
+            # Look up the id of the peer's data directory (its incarnation) in the replicated member list first. That
+            # list has the id even if the peer has never connected to this member.
             expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
             if expected is None:
                 # Before bootstrap, this member has counted no vote of the peer. So it is safe to accept a new data
@@ -126,9 +127,9 @@ class PeerRegistry:
     def _has_older_data(self, foreign: Hello) -> bool:
         """Whether a peer from another cluster has data that is older than this cluster.
 
-        The peer connects to this address, so its cluster once had a member here. If this cluster was bootstrapped empty
-        and without the peer, it took over the address later, and the peer's cluster is the older one. But if the peer
-        has ever run in this cluster, its data directory was swapped afterwards, and it is unknown which data is older.
+        The peer connects to this address, so its cluster once had a member here. If this cluster was bootstrapped
+        empty, it took over the address later, so it is the newer one. That does not follow if the peer has ever run in
+        this cluster: then its data directory was swapped since, and the age of that data is unknown.
         """
         store = self._storage.store
         has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
@@ -136,10 +137,10 @@ class PeerRegistry:
 
     @property
     def _is_restored(self) -> bool:
-        """Whether this cluster began with a restore or a recovery.
+        """Whether this cluster began with a restore from a backup or with a disaster recovery.
 
-        Both raise the revision to at least REVISION_STEP, so every member can tell from its store. The exception is a
-        restore that keeps etcd's revision: only the restored member itself has a record of it.
+        Both make the revision jump to at least REVISION_STEP, so every member can tell from its store. A restore of an
+        etcd snapshot may keep the revision instead. Then only the member that was restored knows about it.
         """
         return self._membership.is_restored or self._storage.store.revision >= REVISION_STEP
 
@@ -169,7 +170,8 @@ class PeerRegistry:
         _, own_address = known.get(self._membership.node_id, ("", ""))
         found = [(node_id, address) for node_id, (_, address) in known.items() if node_id not in removed]
         if self._membership.ids:
-            # Prefer the member list received at the join: it is newer than the log that is still being replicated.
+            # If two members share an address, prefer the one from the list that this member received when it joined.
+            # That list is newer than this member's log, which may still be catching up.
             found.reverse()
         by_address = {address: node_id for node_id, address in found if address not in ("", own_address)}
         return {node_id: address for address, node_id in by_address.items()}
@@ -177,7 +179,8 @@ class PeerRegistry:
     def conflicts(self, peers: PeerTransport) -> list[str]:
         """The errors that this member's status shows about its peers.
 
-        They report a second cluster, members that run twice and, while there is no leader, peers that are unreachable.
+        They report a second cluster, and two processes that run as the same member. While there is no leader, they also
+        report unreachable peers.
         """
         found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
         store = self._storage.store
@@ -197,7 +200,10 @@ class PeerRegistry:
         return found
 
     def is_outnumbered(self, peers: PeerTransport) -> bool:
-        """Whether this cluster was probably started by mistake, judging by how many members of another one connect."""
+        """Whether this cluster was probably started by mistake.
+
+        The sign is that another cluster's members connect here, and outnumber the voters of this cluster.
+        """
         foreign = len(peers.conflicts.foreign_members())
         return foreign > max(1, len(self._raft.configuration.voters))
 

@@ -43,7 +43,7 @@ class RecentSamples:
         self._samples: deque[tuple[int, Sample]] = deque(maxlen=STEPS_KEPT)
 
     def tick(self, now: float) -> None:
-        """Record a sample when a step has ended. `now` is Unix time. Call it several times per step."""
+        """Record a sample once per interval of STEP_S seconds. Call it several times as often. `now` is Unix time."""
         step = int(now) // STEP_S
         if step == self._step:
             return
@@ -62,7 +62,7 @@ class RecentSamples:
         return [[step, *sample] for step, sample in self._samples]
 
     def fsync_ms(self) -> float | None:
-        """The median of the last minute's p99 fsync latencies, which ignores one slow moment. None without writes."""
+        """The median of the last minute's p99 fsync latencies; None without writes. A median ignores a brief spike."""
         recent = [sample.fsync_ms for _, sample in islice(reversed(self._samples), STEPS_PER_MINUTE)]
         known = [fsync_ms for fsync_ms in recent if fsync_ms is not None]
         return median_low(known) if known else None

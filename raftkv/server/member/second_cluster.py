@@ -49,8 +49,8 @@ async def find_second_cluster(
             return False
         if answer[0] != OK:
             return not is_serving and is_second_cluster(answer)
-        # Once this member serves clients, it stops only for a cluster that has a leader. If the probed member has no
-        # leader, it is still starting, and will stop itself when its own probe finds this member.
+        # Once this member serves clients, it stops serving only if the other cluster has a leader. A probed member
+        # without a leader is still starting, and will stop itself when its own probe finds this member.
         hello = answer[1]
         return hello.get("cluster_id", 0) not in (0, cluster_id) and (not is_serving or bool(hello.get("leader")))
 

@@ -68,8 +68,8 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    # `loses_nothing` must give the same result here as it did inside `damage.remains` above. So it gets the store's
-    # applied index again, not the start index of the repaired log.
+    # `damage.remains` above has already asked `loses_nothing`, with the store's applied index. Pass the same index here
+    # (not the start index of the repaired log), so that the two results agree.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
     if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
@@ -110,9 +110,10 @@ def _open_log(
     try:
         if recovered.damage is None and not recovered.configuration and configuration.voters:
             wal.keep_configuration(configuration)
-        # If the repair may lose entries, the damaged log stays on disk until the Raft core first writes to the log. The
-        # core does that only after another member has won a pre-vote without this member's vote. If the repair loses
-        # nothing, the new log is written now, because the last record read from the old one may not be durable.
+        # A repair replaces the damaged log with its readable part. If that may lose entries, the damaged log is kept
+        # until the Raft core's first write. That write comes only after another member has won a pre-vote without this
+        # member's vote, which shows that the cluster can do without the lost entries. If the repair loses nothing, the
+        # new log is written now, because the last record read from the old one may not be durable.
         if recovered.damage is not None and not may_lose_entries:
             wal.sync()
     except Exception:

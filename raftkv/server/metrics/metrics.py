@@ -72,7 +72,8 @@ class Metrics(Collector):
 
     def _add_peers(self, scrape: Scrape) -> None:
         peers = self._member.peers.statistics()
-        # The kernel's round trip times are observed once per scrape. etcd observes them every few seconds.
+        # Each scrape adds one sample per peer to these histograms: the TCP round trip time that the kernel reports.
+        # etcd takes a sample every few seconds instead.
         self._round_trips = {
             peer: self._round_trips.get(peer) or Histogram(ROUND_TRIP_BUCKETS) for peer in sorted(peers)
         }

@@ -9,7 +9,7 @@ from raftkv.server.support.histograms import Histogram
 
 
 class Scrape:
-    """The metrics of one scrape. A metric with `labels` takes a mapping from label values to values, not one value."""
+    """Collects the metrics of one scrape. For a metric with labels, pass a mapping from label values to numbers."""
 
     def __init__(self, aliases: Mapping[str, str]) -> None:
         """`aliases` maps a metric's name to a second name under which it is also exported."""

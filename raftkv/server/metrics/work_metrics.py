@@ -32,8 +32,8 @@ RESOURCES_MAX: Final = 8
 TENANTS_MAX: Final = 10
 OTHERS: Final = "(others)"
 NO_TENANT: Final = "(none)"
-# Each pair is (seconds, factor). A result is reused for that many seconds, or for the factor times the duration of its
-# read if that is longer.
+# How long queue measurements and queue names are cached. Each pair is (seconds, factor): a result is kept for
+# max(seconds, factor * the time that it took to read).
 REUSE_FIGURES: Final = 1.0, 20
 REUSE_NAMES: Final = 10.0, 100
 
@@ -75,8 +75,8 @@ class _Reading(Generic[T]):
     async def _read(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            # These imports take too long for the event loop. Two threads that import the same packages can deadlock, so
-            # `_import` holds a lock.
+            # Import in a thread, because these imports would block the event loop for too long. `_import` holds a lock,
+            # because two threads that import the same packages can deadlock.
             code, client = await asyncio.to_thread(_import, self.module, "raftkv.server.member_client")
             kv = client.MemberClient(self._api, MEMBER, reads_here=True)
             began, revision = loop.time(), self._api.view.revision
@@ -108,8 +108,8 @@ class _CeleryReading(_Reading["CeleryQueue"]):
     module = "raftkv.client.recipes.celery_queues"
 
     async def _find(self, code: Any, kv: Any) -> Sequence[bytes]:
-        # The search can miss the key prefix of an idle Celery app, because only its exchange bindings are still stored.
-        # So prefixes found earlier are kept, and their queues report 0.
+        # The search can miss the key prefix of an idle Celery app, which stores no messages, only routing data. So keep
+        # the prefixes found earlier. Their queues then report 0 instead of disappearing.
         return list({*await code.find_celery_prefixes(kv), *(queue.prefix for queue in self.figures)})
 
     async def _busiest(self, code: Any, kv: Any) -> Sequence["CeleryQueue"]:
@@ -182,7 +182,7 @@ def _next_time(began: float, now: float, seconds: float, durations: int) -> floa
 
 
 def add_pools(scrape: Scrape, lines: Sequence[Line], *, shows_names: bool) -> None:
-    """Add the gauges of the pools with the most requests. Each `Line` indexes one pool's queue and grants."""
+    """Add the gauges of the busiest resource pools. Each `Line` holds one pool's waiting and granted requests."""
     busiest = sorted(lines, key=lambda line: (-line.granted - line.order.all.bit_count(), line.name))[:POOLS_MAX]
     busiest.sort(key=lambda line: line.name)
     capacity, used, requests, tenant_used, tenant_waiting = (Counter[tuple[str, ...]]() for _ in range(5))

@@ -3,8 +3,8 @@
 Passwords are verified in a thread with a bounded queue (password_verifier.py). A refusal takes at least
 `login_refusal_ms`, and as long for an unknown user as for a wrong password, so timing does not reveal user names.
 
-Before it verifies a password, the member catches up with all acknowledged writes. If it cannot do so soon, it uses its
-local, possibly stale users. Such a login can only read data that is equally stale, and the leader checks its writes.
+Before it verifies a password, the member catches up with all acknowledged writes. If that takes too long, it uses its
+own, possibly stale user list. The client can then read only equally stale data, and the leader checks its writes.
 """
 
 import asyncio
@@ -68,7 +68,7 @@ class HasStore(Protocol):
 
 
 class Authenticator:
-    """Authenticates the clients of one member. `logins`, `logins_refused` and `logins_turned_away` are counters."""
+    """Authenticates the clients of one member, and counts their logins."""
 
     def __init__(
         self,
@@ -117,9 +117,9 @@ class Authenticator:
         self._password_verifier.close()
 
     def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
-        """Move a connection's count from the user `former` to `user`, which is None when the connection ends.
+        """Count a connection for `user` instead of the user `former`. `user` is None when the connection ends.
 
-        Returns an error, and changes nothing, if `user` would hold too large a part of `client_connections_max` (see
+        Returns an error, and changes nothing, if `user` would exceed its fair share of `client_connections_max` (see
         `is_over_share`).
         """
         connections, limit = self._connections, self._limits.client_connections_max
@@ -235,7 +235,7 @@ class Authenticator:
         return self.tokens.use(token)
 
     def look_up(self, token: str | None, found: OnCaller, deadline: float = 0.0) -> None:
-        """Like `caller`, but wait for a token that this member may not have applied yet.
+        """Look up the user of a token. If the log entry that issues the token is not applied here yet, wait for it.
 
         `found` is called once, usually before this returns.
         """
@@ -244,7 +244,8 @@ class Authenticator:
             caller = self.caller(token)
         except InvalidAuthToken as error:
             deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
-            # A member that cannot catch up does not wait. Its client then logs in again and reaches another member.
+            # Wait for the log entry that issues the token, unless this member cannot catch up. In that case the client
+            # gets the error, logs in again and reaches another member.
             is_coming = index_of(token or "") > self._holder.store.applied_index and self._service.read_block is None
             if is_coming and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
                 self._waiting_lookups += 1
