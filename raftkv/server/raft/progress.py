@@ -54,8 +54,8 @@ class SnapshotTransfer:
     snapshot: SnapshotMeta
     acked_offset: int = 0  # The follower has all bytes before this offset.
     requested_offset: int = 0  # The caller was asked to send all bytes before this offset.
-    # How often sending went back to an earlier offset in this tick. It is limited, because each late answer would
-    # otherwise cause chunks to be sent again.
+    # How often in this tick the leader went back to resend from an earlier offset. The count has a limit. Otherwise
+    # every delayed answer, with its outdated offset, would cause another resend.
     rewinds: int = 0
     active_tick: int = 0  # The last tick at which a chunk was sent or acknowledged.
     refusals: int = 0  # How often the follower received the whole snapshot, found it damaged and started over.
@@ -168,7 +168,7 @@ class Progress:
         return self.state == PROBE and self.match_index == 0
 
     def is_stale_rejection(self, previous_index: Index) -> bool:
-        """Whether a rejection is outdated, because it answers a message that the follower's progress has superseded.
+        """Whether a rejection is outdated, because the leader has since learned more about the follower's log.
 
         This happens when messages are duplicated or reordered.
         """

@@ -48,7 +48,7 @@ def majority_vote(voters: Collection[NodeId], votes: Mapping[NodeId, bool]) -> s
 
 
 def joint_vote(configuration: Configuration, votes: Mapping[NodeId, bool]) -> str:
-    """The result of an election: won only with both majorities, lost as soon as one of them is."""
+    """The result of an election: in a joint configuration, winning takes both majorities, and either can reject."""
     assert configuration.voters, "a configuration without voters elects no leader (4.3)"
     incoming = majority_vote(configuration.voters, votes)
     outgoing = majority_vote(configuration.voters_outgoing, votes)

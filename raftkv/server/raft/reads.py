@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.server.raft.state import State
 
 Reader: TypeAlias = tuple[NodeId, int]
-"""The follower that asked (NO_NODE: this member itself), and the context of its read."""
+"""The follower that asked (NO_NODE: this member itself), and the context (id) of its read."""
 
 SEND_TIMES_KEPT_MAX: Final = 256
 """The number of rounds whose send time is kept. Answers to older rounds do not extend the lease."""
@@ -61,7 +61,7 @@ class ReadRounds:
         return readers
 
     def bar_lease(self, term: Term) -> None:
-        """Disable the lease for the rest of this term, because another member was told to campaign (3.10)."""
+        """Disable the leader lease for the rest of this term, because a transfer target was told to campaign (3.10)."""
         self._barred_term = term
         self.lease_until_ms = 0
 
@@ -73,7 +73,7 @@ class ReadRounds:
 
 
 def register(state: "State", context: int) -> None:
-    """Register a local read. The caller never uses `context` again, not even after a restart."""
+    """Register a local read. `context` is its id, which the caller never reuses, not even after a restart."""
     if state.is_leader:
         _serve(state, (NO_NODE, context))
     elif state.leader == NO_NODE or len(state.reads.unasked) >= state.limits.pending_reads_max:
@@ -220,8 +220,8 @@ def has_lease(state: "State") -> bool:
 def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
     """Extend the lease with a follower's promise not to vote.
 
-    The promise began when the follower received the round, so counting from the send time is safe. The duration is
-    reduced to allow for clock drift.
+    The promise began when the follower received the heartbeat. Counting from the earlier send time is therefore safe.
+    The duration is reduced to allow for clock drift.
     """
     reads = state.reads
     sent_ms = next((sent_ms for number, sent_ms in reads.sent_at if number == message.read_round), None)
@@ -230,8 +230,9 @@ def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse
     worth_ms = message.promise_ms * (100 - state.config.clock_drift_percent_max) // 100
     progress.lease_until_ms = max(progress.lease_until_ms, sent_ms + worth_ms)
     ends = {peer: other.lease_until_ms for peer, other in state.progress.items()}
-    # The lease lasts as long as a quorum's promises do. The leader counts itself with the follower's promise that ends
-    # last. So even a leader that is the only voter can get a lease, from a learner's promise.
+    # The lease lasts as long as a quorum has promised not to vote for another member. The leader is part of that
+    # quorum, and its own promise is taken to end with the latest promise of any peer. So a leader that is the only
+    # voter gets a lease only from a learner's promise.
     ends[state.node_id] = max(ends.values())
     reads.lease_until_ms = joint_value(state.configuration, ends)
     assert reads.lease_until_ms < UNBOUNDED, "a lease rests on another member's promise (6.4.1)"

@@ -38,7 +38,7 @@ def append(state: State, kind: int, data: bytes) -> Entry:
 
 
 def flush(state: State) -> None:
-    """Send each follower the batch's new entries in one AppendEntries, or in several if they exceed the size limit."""
+    """Send each follower its unsent entries in one AppendEntries, or in several if they exceed the size limit."""
     assert state.is_leader, "only a leader sends entries (3.5)"
     last_index = state.log.last_index
     for progress in state.progress.values():
@@ -295,7 +295,10 @@ def _append_new(state: State, entries: list[Entry]) -> None:
 
 
 def _reject(state: State, message: AppendEntries) -> None:
-    """Reject an append. The hint skips entries with a term above `previous_term`, as they cannot match (3.5)."""
+    """Reject an append, with a hint: the last index at which the two logs may agree (3.5).
+
+    The hint skips entries with a term above `previous_term`, because they cannot match.
+    """
     assert message.previous_index > state.commit_index, "a leader's log holds every committed entry (3.6.3)"
     log = state.log
     hint_index = log.last_index_not_after(min(message.previous_index, log.last_index), message.previous_term)
@@ -324,7 +327,7 @@ def _reject(state: State, message: AppendEntries) -> None:
 
 
 def _acknowledge(state: State, leader: NodeId, match_index: Index) -> None:
-    """Acknowledge entries. Only the last acknowledgement of a batch is sent, because it covers the earlier ones."""
+    """Acknowledge entries. Of acknowledgements queued in a row, only the last is sent, as it covers the others."""
     response = AppendEntriesResponse(state.term, state.node_id, leader, match_index, promise_ms=state.promise_ms)
     waiting = state.effects.send_after_save
     if waiting and type(waiting[-1]) is AppendEntriesResponse:

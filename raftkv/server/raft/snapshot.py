@@ -216,7 +216,7 @@ def _on_refused(state: "State", transfer: SnapshotTransfer) -> None:
 
 
 def tick(state: "State") -> None:
-    """One tick of a leader: pause transfers to inactive followers, retry stalled ones, and refill the budget."""
+    """One tick of a leader: pause transfers to inactive followers, retry stalled ones, and refill the byte budget."""
     sending: list[tuple[Progress, SnapshotTransfer]] = []
     for progress in state.progress.values():
         if progress.paused_transfer is not None:
@@ -237,7 +237,7 @@ def tick(state: "State") -> None:
             transfer.rewinds = 0
             sending.append((progress, transfer))
     _refill_budget(state)
-    # The least recently served transfer comes first, so that all get their share of a small budget.
+    # The least recently served transfer comes first, so that none starves if few bytes per tick are allowed.
     for progress, transfer in sorted(sending, key=lambda pair: pair[1].active_tick):
         if state.ticks - transfer.active_tick >= state.config.election_timeout_ticks:
             _rewind(state, progress, transfer)
@@ -246,7 +246,7 @@ def tick(state: "State") -> None:
 
 
 def _refill_budget(state: "State") -> None:
-    """Add one tick's budget. Unused budget does not accumulate, so that no burst follows an idle period."""
+    """Allow one more tick's worth of snapshot bytes. Unused bytes do not accumulate, which prevents bursts."""
     per_tick = state.config.snapshot_bytes_per_tick
     state.snapshot_budget_bytes = min(state.snapshot_budget_bytes + per_tick, per_tick)
 
@@ -257,7 +257,7 @@ def _forget_if_old(state: "State", progress: Progress, transfer: SnapshotTransfe
 
 
 def _resume_ticks(state: "State") -> int:
-    """For how many ticks the leader keeps a paused transfer, or catch-up entries, for an unresponsive follower."""
+    """How many ticks the leader keeps a silent follower's paused snapshot transfer, or the entries after it."""
     return state.limits.snapshot_resume_ms_max // state.config.tick_ms
 
 
@@ -265,7 +265,7 @@ def _resume_ticks(state: "State") -> int:
 
 
 def ask(state: "State") -> None:
-    """Ask the leader for a snapshot to replace the lost store. Its index must be at least the log's start index."""
+    """Ask the leader for a snapshot to replace the lost store. The snapshot must reach this log's start index."""
     assert state.lacks_store, "a member with a store is sent what it lacks without asking"
     answer = InstallSnapshotResponse(state.term, state.node_id, state.leader, NO_SNAPSHOT, state.log.start_index)
     state.answer(answer)
@@ -298,14 +298,14 @@ def on_chunk_stored(state: "State", message: InstallSnapshot, next_offset: int) 
 
 
 def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
-    """The state machine holds the snapshot durably, or could not take it (then the transfer starts over)."""
+    """Handle the end of a snapshot installation. If `ok`, the snapshot is durable. If not, the transfer starts over."""
     if ok and state.lacks_store:
         _adopt_store(state, meta)
     elif ok:
         # During the installation, another leader may have sent the entries that the snapshot covers. There are three
         # cases.
         # - Not all of them are committed here. The snapshot then replaces the log.
-        # - They are committed, but not all were passed to the caller to apply. The rest must be skipped.
+        # - They are committed, but not all were passed to the caller to apply. The snapshot makes the rest needless.
         # - All were passed to the caller. It dropped them, because it applies nothing during an installation.
         if meta.index > state.commit_index:
             _restore(state, meta)

@@ -34,7 +34,7 @@ NEVER: Final = -(1 << 62)
 """A tick so long ago that every timeout since then is over."""
 
 TIMEOUTS_WITHOUT_STORE: Final = 3
-"""The number of election timeouts for which a member without a store does not campaign.
+"""The number of election timeouts for which a member that has lost its store (state machine) does not campaign.
 
 After that it campaigns, because it may be the only member that can win.
 """
@@ -108,7 +108,8 @@ class State:
         self._restart_from(saved)
 
         self.role: str = FOLLOWER
-        # Election timeouts since this member last had a leader. Counted only while it lacks a store.
+        # A member that lost its store (state machine) to damage runs on and waits for a snapshot. It campaigns only
+        # after TIMEOUTS_WITHOUT_STORE election timeouts without a leader. This field counts those timeouts.
         self.timeouts_waited = 0
         self.is_leader = False
         self.leader: NodeId = NO_NODE
@@ -119,8 +120,8 @@ class State:
         self.received_tick: dict[NodeId, int] = {}
         # True if a new or reset connection has shortened the running election timeout.
         self.is_timeout_shortened = False
-        # The last pre-vote request that was ignored because of contact with a leader, and its tick. The candidate may
-        # just have noticed the leader's failure first. So the request is answered if this member notices it soon after.
+        # The last pre-vote request that this member ignored because it still had a leader, and its tick of arrival. The
+        # leader may have failed already. If this member notices such a failure soon, it answers the request after all.
         self.early_pre_vote: tuple[RequestVote, int] | None = None
         self._reset_election_timer()
         if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
@@ -135,8 +136,9 @@ class State:
         self.reads = ReadRounds()
         self.offered_snapshot: SnapshotMeta | None = None
         self.snapshot_wanted = False
-        # A digest is a checksum of the store. The core only relays digests (see replica/digests.py). A leader announces
-        # `digest_agreed` with its heartbeats. A follower sends `digest_report` once.
+        # A digest is a checksum of the store. The core only relays digests (see replica/digests.py). A leader's
+        # heartbeats carry `digest_agreed`, the digest that a quorum has. A follower sends its own digest,
+        # `digest_report`, to the leader, each report only once.
         self.digest_agreed = self.digest_report = NO_DIGEST
         self.unhealthy = False
         self.is_stopping = False
@@ -166,10 +168,10 @@ class State:
         # it acknowledged, so its vote could elect a leader without them (3.6.1). Recovery has therefore moved it to the
         # term `lacks_before`, in which it never took part. It votes for nobody until it has an entry of that term or a
         # later one.
-        # Voting is safe again from then on. The leader of such a term was elected without this member's vote, so it
-        # holds every committed entry (3.6.3). The entries of its own term come after all of those. So a log with one of
-        # its entries has all of those too (3.5). Acknowledgements need no special rule, because a leader counts only
-        # those for entries of its own term.
+        # Voting is safe again from then on. The leader that created that entry was elected without this member's vote,
+        # so it held every committed entry (3.6.3). It appended the entry after them, so this log now has them too
+        # (3.5). Acknowledgements need no special rule, because a leader counts replicas only for entries of its own
+        # term.
         self.lacks_before: Term = saved.lacks_before if self.log.last_term < saved.lacks_before else 0
         assert self.term >= self.lacks_before, "a damaged member has left the terms that it took part in (3.4)"
         # Losing the store (the state machine) leaves the term, the vote and the log intact. So this member still votes
@@ -214,16 +216,16 @@ class State:
         if self.lacks_before:
             return False
         if self.lacks_store and self.timeouts_waited < TIMEOUTS_WITHOUT_STORE:
-            # A member that has lost its store lets the others campaign first. As leader, it could only bring the
-            # followers up to date and then transfer leadership to one of them.
+            # A member that has lost its store (state machine) lets the others campaign first. It cannot apply entries,
+            # so as leader it could only bring the followers up to date and transfer leadership to one.
             return False
         possible = self.history.possible(self.commit_index)
         return any(self.node_id in known.voters | known.voters_outgoing for known in possible)
 
     def note_durable(self) -> None:
-        """Clear `lacks_before` once the durable log has all that this member had acknowledged (see `_restart_from`)."""
+        """Let a member whose log was damaged vote again, once it has all committed entries (see `_restart_from`)."""
         log = self.log
-        # While a snapshot that has replaced the log is not saved, nothing of the new log is durable.
+        # The first condition fails if a received snapshot has replaced the log and is not saved yet.
         if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
             self.lacks_before = 0
 

@@ -101,8 +101,8 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
         raise TransferRefused("every reachable voter was already tried, or cannot lead either")
     enough = state.log.last_index - state.limits.transfer_lag_entries_max
     healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
-    # Prefer followers that are not in the probe state, which can mean a broken connection. A new leader also probes
-    # every follower until its first answer.
+    # The probe state can mean a broken connection, so followers in other states are preferred. It does not rule a
+    # follower out, because a new leader probes every follower until the follower first answers.
     connected = [progress for progress in healthy if progress.state != PROBE]
     ranks = {
         progress.node_id: (progress.match_index, progress.answered_tick)
@@ -137,7 +137,10 @@ def on_acknowledged(state: "State", progress: Progress) -> None:
 
 
 def hand_over_without_store(state: "State") -> None:
-    """One tick of a leader without a store: transfer leadership to the first healthy voter that has the whole log."""
+    """Transfer leadership to the first healthy voter that has the whole log.
+
+    This runs on each tick of a leader that has lost its store (state machine) and so cannot apply entries.
+    """
     if state.transfer is None and state.committed_in_term:
         for progress in state.progress.values():
             is_whole = (

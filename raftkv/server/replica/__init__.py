@@ -1,1 +1,4 @@
-"""One member without I/O: replica.py orders save, send, apply and answer; service.py batches and routes requests."""
+"""The logic of one member, without I/O.
+
+replica.py decides in which order to save, send, apply and answer. service.py batches and routes client requests.
+"""

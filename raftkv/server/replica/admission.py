@@ -1,8 +1,8 @@
 """Limits on a member's requests in progress, and on RESERVED writes (those that may exceed the storage quota).
 
 The counts include the requests that have just arrived, so a limit is never exceeded. A batch of requests is refused
-whole. A client that sends more than the limit at once still succeeds, because it retries each request after its own
-delay.
+whole. A client whose batch alone exceeds the limit still succeeds, because it retries each request after a different
+delay, and so in smaller batches.
 """
 
 from typing import Final
@@ -48,9 +48,9 @@ def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:
 
 
 def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
-    """The error for a RESERVED write if the store exceeds its quota by more than RESERVE_PERCENT."""
-    # The store's size does not include the overlay (applied writes that are not on disk yet). So even ordinary writes
-    # can exceed the quota by the size of the overlay.
+    """The error for a write that may exceed the quota (RESERVED), if the excess is more than RESERVE_PERCENT."""
+    # The quota check does not see applied writes that are not on disk yet, up to `overlay_bytes_max`. Ordinary writes
+    # can therefore overshoot the quota by that much, so the limit for RESERVED writes is raised by the same amount.
     bytes_max = limits.quota_bytes * (100 + RESERVE_PERCENT) // 100 + limits.overlay_bytes_max
     if used_bytes <= bytes_max:
         return None

@@ -5,8 +5,8 @@ every later index, so comparing one recent index is enough. Followers report an 
 heartbeat responses. The leader, whose own digest counts too, announces the newest index at which a quorum has the same
 digest. A member with another digest there, possibly the leader, has diverged and must stop.
 
-Members are rarely at the same index. So each reports, among the indexes since its last report, the one with the most
-trailing zero bits. Members then tend to pick the same multiple of a power of two, or the last index when idle.
+Only digests at the same index can be compared. So, of the indexes applied since its last report, each member reports
+the one with the most trailing zero bits. Members then tend to pick the same index. An idle member reports its last.
 """
 
 from dataclasses import dataclass
@@ -61,7 +61,8 @@ class Digests:
         """Start with a store that has applied `index`."""
         self._kept_max = kept_max
         self._ring = [0] * kept_max  # digest by index modulo `kept_max`
-        # A digest agreed by a quorum. It is compared once its index is applied here.
+        # An index and the store digest that a quorum has there. This member compares its own digest with it once it has
+        # applied that index.
         self._claim: tuple[Index, int] | None = None
         self._leader_term: Term = 0
         self._announced: tuple[Index, int] | None = None
@@ -103,7 +104,7 @@ class Digests:
     # Digests received from other members.
 
     def on_peer_digest(self, reported: PeerDigest) -> None:
-        """Record a digest that a follower has reported, or that the leader has announced as the quorum's (`agreed`)."""
+        """Record a store digest from a peer: a follower's own, or (if `agreed`) the quorum's, sent by the leader."""
         if reported.agreed:
             self._set_claim(reported.index, reported.digest)
             return

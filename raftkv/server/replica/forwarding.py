@@ -119,7 +119,7 @@ class Forwarding:
             self._give_up(request_id, DeadlineExceeded(may_have_happened=True))
 
     def on_leader_change(self, until_ms: Milliseconds) -> None:
-        """Wait for the previous leader's answers until `until_ms`, because it may have proposed some requests.
+        """Keep waiting until `until_ms` for the previous leader's answers, which tell whether it proposed a request.
 
         Most requests that are pending when leadership is transferred were not proposed. The previous leader refuses
         them, and the client can ask the next one.

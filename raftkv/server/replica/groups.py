@@ -53,7 +53,7 @@ class _Nobody:
 NOBODY: Final = _Nobody()
 """A placeholder sink that drops answers, for a group of requests that has ended or is still being filled.
 
-With the connection as its sink, the group would form a reference cycle that keeps the connection in memory.
+The usual sink is the connection. But the connection refers to the group, and that cycle would keep both in memory.
 """
 
 
@@ -100,7 +100,7 @@ class Group:
         self.session = session
         self.register = register
         self.ack_below = ack_below
-        self.since_ms: Milliseconds = 0  # The time at which the group entered the leader's queue.
+        self.since_ms: Milliseconds = 0  # When these requests entered the leader's write queue.
 
     def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
         """Append a request."""
@@ -122,7 +122,7 @@ class Group:
         return Group(self.sink, request_ids, commands, deadline_ms=self.deadline_ms, caller=self.caller)
 
     def refuse(self, error: RaftKVError) -> None:
-        """Answer every command with this error; `may_have_happened` says whether writes may have been executed."""
+        """Answer every command with `error`. Its `may_have_happened` says whether writes may have been executed."""
         self.sink.on_answers(self, [failure(error)] * len(self.commands))
 
     def items(self) -> WriteGroupItems:

@@ -14,14 +14,15 @@ RETRY_MS: Final = 5_000  # The pause after a failed transfer.
 # A member that fails to make a snapshot is unhealthy for this long. If a follower still needs the snapshot, the member
 # tries again to make it within this time.
 SNAPSHOT_FAILURE_MS: Final = 10_000
-ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after all voters were tried. One may have recovered by then.
+ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after every voter was tried as transfer target. One may recover.
 
 
 class UnhealthyLeaderPolicy:
     """Transfers leadership away from an unhealthy member.
 
-    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. A leader that
-    cannot make one still accepts writes. But they do not commit if the quorum depends on a follower that needs it.
+    A member is unhealthy if it lacks disk space or memory, has a stalled disk, or cannot make a snapshot. Without a
+    snapshot, a leader cannot catch up a follower that is far behind. If the quorum depends on that follower, the leader
+    accepts writes but cannot commit them.
 
     One attempt is not enough: the target may have the same problem and transfer back, the transfer may fail, and a
     member with a bad disk may be elected. So while the problem lasts, the leader tries each voter in turn. A voter that
@@ -121,7 +122,7 @@ class LeaderPriorityPolicy:
     def transfer_to_preferred(
         self, now_ms: Milliseconds, priorities: Mapping[NodeId, int], *, is_healthy: bool
     ) -> NodeId | None:
-        """Start a transfer if a better voter is able to lead, and return that voter.
+        """Start a transfer if a voter with a higher priority is able to lead, and return that voter.
 
         No transfer starts if `is_healthy` is False, because UnhealthyLeaderPolicy then chooses the target.
         """

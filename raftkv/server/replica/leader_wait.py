@@ -16,7 +16,10 @@ from raftkv.wire.commands import FAILED, READS, Answer, error_of
 
 GROUPS_PER_STEP: Final = 1_024
 _NOT_DONE: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shutting_down"})
-"""The error codes that allow a retry if the request had no effect. After `shutting_down`, the next leader gets it."""
+"""The error codes that allow a retry if the request had no effect.
+
+`shutting_down` is among them because the retry goes to the next leader.
+"""
 _MAYBE_DONE: Final = frozenset({"outcome_unknown", "leadership_lost", "no_quorum"})
 
 Prepare: TypeAlias = Callable[[Group], Group | None]
@@ -24,11 +27,11 @@ Prepare: TypeAlias = Callable[[Group], Group | None]
 
 
 def is_retriable(error: RaftKVError, *, is_idempotent: bool = False) -> bool:
-    """Whether a request that failed with `error` may be submitted again. `is_idempotent`: it may be executed twice."""
+    """Whether a request that failed with `error` may be submitted again. An idempotent one may safely run twice."""
     if error.may_have_happened:
         return is_idempotent and error.code in _MAYBE_DONE
-    # `lacks: entries` means that this member cannot catch up because of its disk. Waiting for a leader is then useless,
-    # and the client has to ask another member.
+    # The error detail `lacks: entries` means that this member cannot catch up, because its disk is full or stalled.
+    # Waiting for a leader is then useless, and the client has to ask another member.
     return error.code in _NOT_DONE and error.details.get("lacks") != "entries"
 
 

@@ -72,7 +72,7 @@ class Lessor:
         self._leader_since_ms = now_ms
         # The deadlines of the leases that were granted, renewed or checkpointed in this term.
         self._deadlines: dict[int, Milliseconds] = {}
-        self._prolonged: set[int] = set()  # Leases that `on_pause` has extended and that were not renewed since.
+        self._prolonged: set[int] = set()  # Leases extended after this process stalled, and not renewed since.
         self._slots: dict[int, dict[int, None]] = {}
         self._slot_of: dict[int, int] = {}
         self._last_slot_done = now_ms // SLOT_MS
@@ -253,7 +253,7 @@ class Lessor:
         if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
             return ""
         if self._to_reset:
-            return RESET  # Keep-alives wait until the log has restored the full TTL, so this comes first.
+            return RESET  # A reset logs a lease's full TTL again. It comes first, because keep-alives wait for it.
         # A checkpoint is less urgent than an expiry. But the two alternate, so that constant expiries cannot starve
         # checkpoints.
         if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
@@ -295,9 +295,9 @@ class Lessor:
     def step(self, now_ms: Milliseconds) -> None:
         """Answer the requests that have waited, and propose what is due."""
         self._now_ms = now_ms
-        # Waiting requests are normally retried in `on_answers`, after the proposal that they wait for. But if their
-        # lease was revoked, no such proposal is made, so they are retried here too. That is skipped while a proposal is
-        # pending, because they would only have to wait again.
+        # A keep-alive may wait for a proposal about its lease, and `on_answers` then retries it. But if the lease is
+        # revoked first, that proposal is never made. So waiting requests are retried here too, except while a proposal
+        # is pending: they would only have to wait again.
         if self._waiting and self.can_propose:
             for group in self._take_waiting():
                 self._answer(group)
@@ -313,8 +313,8 @@ class Lessor:
                 self._deadlines[lease_id] = now_ms + remaining_ms
             self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == EXPIRE and not self._awaits_round:
-            # `serve` proposes the expiry after a ReadIndex round. An empty keep-alive triggers that round even if no
-            # client needs one.
+            # Only a confirmed leader may expire leases, so `serve` proposes the expiry after a ReadIndex round. This
+            # empty keep-alive triggers such a round even if no client needs one.
             self._awaits_round = True
             self._rounds.add(Group(self, [0], [builders.keep_alive([])], deadline_ms=NEVER_MS))
             self._run_queue.schedule(READ_ROUNDS)
@@ -334,8 +334,8 @@ class Lessor:
         self._proposal_kind = self._last_kind = kind
         self._proposed_ids = frozenset(lease_ids)
         size_bytes = 64 + ROW_BYTES * len(lease_ids)
-        # The proposal has no deadline. Keep-alives for its leases must wait for as long as it could still be applied,
-        # so it must not time out earlier.
+        # The proposal has no deadline, because keep-alives for its leases wait for its result. A timeout would release
+        # them while the proposal could still be applied.
         self._propose(Group(self, [self._term], [command], size_bytes=size_bytes, deadline_ms=NEVER_MS))
 
     # The ResponseSink interface, which receives the answers to the lessor's own requests.
@@ -379,7 +379,7 @@ class Lessor:
         return self._leader_since_ms + lease.remaining_ms
 
     def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
-        """The time of the lease's next checkpoint.
+        """The time of the lease's next checkpoint, which writes its remaining time to the log.
 
         It is due once half of the remaining time recorded in the log has passed, or CHECKPOINT_INTERVAL_MS if sooner.
         """
@@ -401,7 +401,7 @@ class Lessor:
             self._schedule_check(lease_id)
 
     def _schedule_check(self, lease_id: int) -> None:
-        """Put the lease into the slot that ends at or right after the time of its next check."""
+        """Put the lease into the timing wheel slot that ends at or right after its next checkpoint or expiry."""
         if lease_id in self._slot_of or lease_id not in self._state_machine.store.leases:
             return
         check_at_ms = self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id))

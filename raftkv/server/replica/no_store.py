@@ -1,8 +1,8 @@
 """The state "no store": the member runs, but its store does not hold the cluster's data yet. Sans-IO.
 
-Such a store is empty, or holds an early state of the log. It lacks keys, members and users, so nothing may be answered
-from it, and no permission may be checked against it. A member can only start in this state: once it has left it, it
-never returns.
+Such a store is empty, or has applied only an early part of the log. It lacks keys, members and users, so nothing may be
+answered from it, and no permission may be checked against it. A member is in this state only after it starts, and never
+returns to it.
 
 Service.refusal_without_store returns the error. Each protocol calls it before dispatching, except for the few requests
 that need no store: see native/connection.py, etcd/server.py and http/server.py in server/protocols/.
@@ -24,15 +24,15 @@ class NoStore(Enum):
 
 
 class StoreCheck:
-    """Finds out whether a member has a store. Create it at the start, before the first entry is applied."""
+    """Finds out whether a member's store holds the cluster's data yet. Create this before any entry is applied."""
 
     def __init__(self, raft: Raft, state_machine: StateMachine) -> None:
         self._raft = raft
         self._state_machine = state_machine
         self._was_empty = not state_machine.store.cluster_id
         # The store is usable only once it has applied this index, because clients may have seen that state before the
-        # restart. An empty store must replay the whole log, because the saved commit index may be too low. Any later
-        # entry may be committed too, and may have changed the users that permissions are checked against.
+        # restart. An empty store must replay the whole log, because entries after the saved commit index may be
+        # committed too. If it skipped one that changes a user, it would check requests against outdated permissions.
         self._wanted_index = raft.log.last_index if self._was_empty else raft.commit_index
         self._had_data = raft.commit_index > 0
         self._is_founder = raft.is_voter(raft.node_id)
@@ -48,8 +48,8 @@ class StoreCheck:
         # may have applied entries that the log no longer has.
         if self._had_data and (is_behind or (self._was_empty and raft.lacks_before)):
             return NoStore.REPLAYING
-        # A store that does not list this member has not reached the entry that added it. This check also works after a
-        # restart.
+        # If the store does not list this member, it has not yet applied the entry that added the member to the cluster.
+        # The member list is in the store, so this check also works after a restart.
         if is_behind or not (raft.node_id in store.cluster.members or store.is_removed(raft.node_id)):
             return NoStore.FOUNDING if self._is_founder and not self._had_data else NoStore.JOINING
         return None

@@ -57,7 +57,7 @@ class SnapshotReader(Protocol):
 
 
 class StateMachine(Protocol):
-    """The store, together with the operations that its owner provides: commits, snapshots and replacing the store."""
+    """The store, and the operations on it that the daemon or simulator provides: commit, snapshot and replace."""
 
     store: Store
     """Callers must not keep a reference to the store, because installing a snapshot replaces the object."""

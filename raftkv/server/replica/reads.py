@@ -43,7 +43,7 @@ class PendingReads:
     )
 
     def __init__(self, first_context: int = 1) -> None:
-        # Contexts start at a random number, so that a member does not reuse them after a restart (etcd#20418).
+        # ReadIndex contexts (ids) start at a random number, so that a restart does not reuse them (etcd#20418).
         self._next_context = first_context
         self._context = 0
         self._new: list[Group] = []
@@ -84,16 +84,17 @@ class PendingReads:
         self._order += 1
         groups, self._in_round = self._in_round, []
         if self.lease_commands:
-            # Keep-alives do not wait until `index` is applied. They depend only on entries of earlier terms, and they
-            # must succeed even while applying is blocked. LEASE_TTL does wait, because it lists the lease's keys. That
-            # list must not be older than what a client may have read from another member.
+            # Keep-alives do not wait until `index` is applied, because they must succeed even while applying is
+            # blocked. They need only the entries of earlier terms, and the lessor waits for those itself. LEASE_TTL
+            # does wait, because it lists the lease's keys. That list must not be older than what a client may have read
+            # from another member.
             keep_alives = _take(groups, _only_renews)
             heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
         heapq.heappush(self._confirmed, (index, self._order, groups))
         return True
 
     def on_failed(self, context: int, error: RaftKVError) -> None:
-        """The round cannot be confirmed. Nothing was changed, so the client can always retry on another member."""
+        """Refuse the requests of a failed ReadIndex round. They changed nothing, so clients can retry elsewhere."""
         assert not error.may_have_happened, "a read changes nothing"
         if context != self._context:
             return
@@ -110,7 +111,7 @@ class PendingReads:
         self._refuse(groups, error)
 
     def retry_round(self, now_ms: Milliseconds, after_ms: Milliseconds) -> None:
-        """Assume that a message was lost after `after_ms` without an answer, and move the reads to a new round."""
+        """If the ReadIndex round is unanswered for `after_ms`, assume a lost message. Its reads join the next round."""
         if self._context and now_ms - self.round_since_ms >= after_ms:
             self._context = 0
             self.rounds_slow += 1
@@ -185,7 +186,7 @@ PORTION_STEPS_MAX = 2
 PORTION_READS_MAX = 1024
 # Once range reads have scanned this many keys in one event loop iteration, further range reads wait for later ones.
 TURN_KEYS_MAX = 2048
-TXN_KEYS = 64  # Against TURN_KEYS_MAX, a READ_TXN counts as this many keys on top of those that it scans.
+TXN_KEYS = 64  # The fixed cost of a read-only transaction, counted as scanned keys towards TURN_KEYS_MAX.
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 _RANGES = (RANGE, READ_TXN)
@@ -233,9 +234,9 @@ class ReadExecutor:
     def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
         self._clock_ms = clock_ms  # This returns the cluster's replicated time, not the local time.
         self._state_machine = state_machine
-        # Each client has its own queue, keyed by its sink (the receiver of its answers). So a client that does not read
-        # its answers is skipped in one step. A read that waits for memory for a large answer gets a separate queue.
-        # Otherwise it would block other clients' small reads, because all clients of a protocol can share one sink.
+        # Each client has its own queue, keyed by its sink (the receiver of its answers). So all reads of a client that
+        # does not read its answers are skipped at once. Some protocols use one sink, and so one queue, for all clients.
+        # A read that waits for memory for a large answer would block them all, so it gets a separate queue.
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
         self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
@@ -284,9 +285,9 @@ class ReadExecutor:
         store.keyspace.may_be_changed = True
         for group in groups:
             kind = group.commands[0][0]
-            # Listings of a scheduling pool's requests can be long. They are queued, so that they do not all run in one
-            # event loop iteration. Range reads are queued once TURN_KEYS_MAX keys were scanned, because hundreds of
-            # them can pile up while a large entry is applied.
+            # Slow reads are queued, so that they do not all run in one event loop iteration. A listing of a scheduling
+            # pool's queue can be long, so it is always queued. Range reads are queued once this iteration has scanned
+            # TURN_KEYS_MAX keys: hundreds of them can become ready at once after a large entry is applied.
             if store.is_applying or kind in _LISTINGS or (self._keys_left <= 0 and kind in _RANGES):
                 self._wait(_Unfinished(group))
             else:
@@ -298,7 +299,7 @@ class ReadExecutor:
         if place is None:
             return False
         self._state_machine.store.keyspace.may_be_changed = True
-        self.begin_turn()  # Waiting reads get a fresh budget, so that new reads cannot starve them.
+        self.begin_turn()  # Reset the limit on scanned keys, so that new reads cannot starve the waiting ones.
         groups = self._waiting.pop(place)
         unfinished = groups.popleft()
         if unfinished.cursor is not None:
@@ -378,7 +379,7 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     elif command[0] in POOL_READS:
                         if answers:
-                            break  # Reading a scheduling pool is slow, so it runs only as the first read of a call.
+                            break  # A read of a scheduling pool is slow, so it waits for the next call of this method.
                         if command[0] in _LISTINGS:
                             listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
                                 command, self._clock_ms()
@@ -433,7 +434,7 @@ class ReadExecutor:
 
 
 def _size_of(command: Command, answer: Answer) -> int:
-    """The approximate size of an answer in bytes. It is 0 for commands whose answers are not counted as large."""
+    """The approximate size of an answer in bytes. It is 0 except for GET, LEASES, RANGE and READ_TXN."""
     if answer[0] == FAILED:
         return 0
     if command[0] == GET:
