@@ -1,11 +1,11 @@
 """Compares the content of the store with that of the other members, by hashing one small range at a time.
 
-A page's checksum is computed on write, so it misses earlier corruption by bad memory or a bug. The hashes of applied
-changes (replica/digests.py) show it only when a write depends on it. So each member asks the others for hashes of their
-content, and stops if a quorum agrees on a different one. A small store takes minutes, a gigabyte takes hours.
+Page checksums miss data that bad memory or a bug corrupted before it was written. The hashes of applied changes
+(replica/digests.py) differ only once a write depends on such data. So each member asks the others for hashes of their
+content, and stops if a quorum agrees on a different hash. A pass takes minutes for a small store, hours for a gigabyte.
 
 Clients can write faster than members compare. So keys and history are scanned separately, and each pass over the keys
-skips the keys created during that pass. History that is compacted before the scan reaches it is only sampled.
+skips the keys created during that pass. If compaction overtakes the history scan, the scan skips the compacted part.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 
 log = logging.getLogger("raftkv.agreement")
 
-# The pause between steps. A step hashes one range of keys and one range of history, in about 0.5 ms each on every
-# member.
+# The pause between steps. A step hashes one range of keys and one range of history. Each hash takes every member
+# about 0.5 ms.
 PAUSE_SECONDS: Final = 1.0
 LAG_SECONDS: Final = 0.1  # This delay lets the other members apply the revision that is compared.
 LOG_SECONDS: Final = 600.0  # The minimum time between log messages about members that differ.
@@ -46,7 +46,7 @@ class _Walk:
 
     first: bytes
     place: bytes
-    times: int = 0  # How often in a row a quorum agreed on another hash than this member's.
+    times: int = 0  # The number of consecutive comparisons in which a quorum agreed on a different hash.
 
 
 class Comparison:
@@ -69,7 +69,7 @@ class Comparison:
         self._ask = ask
         self._keys = _Walk(FIRST_KEYS, FIRST_KEYS)
         self._history = _Walk(FIRST_EVENTS, FIRST_EVENTS)
-        self._round_revision: Revision = 0  # The revision at which the current round through the keys began.
+        self._round_revision: Revision = 0  # The revision at which the current scan of all keys began.
         self._limiter = LogLimiter()
 
     def answer(self, revision: Revision, place: bytes) -> Piece:
@@ -115,9 +115,9 @@ class Comparison:
             await self._compare(self._history, revision)
 
     async def _pass_new_keys(self, revision: Revision) -> None:
-        """Skip the keys that were created during this round; the next round compares them.
+        """Skip the keys that were created since the current scan of all keys began. The next scan compares them.
 
-        Otherwise the scan would never end if clients append keys, as to a queue, faster than they are compared.
+        Otherwise the scan would never end while clients add keys at the end faster than members compare them.
         """
         walk = self._keys
         if walk.place == walk.first:

@@ -91,8 +91,8 @@ class DataDirectory:
     def is_new(self, disk: Disk | None = None) -> bool:
         """Whether the directory has no member's data yet.
 
-        Raises Corruption if there is a store but no log: a member that has lost its votes must not vote again. So on
-        the first start, create the log before the store.
+        Raises Corruption if there is a store but no log: the log records the member's votes, so without it the member
+        could vote twice in a term. On the first start, the caller must therefore create the log before the store.
         """
         assert self._lock_descriptor is not None, "the directory is locked"
         disk = disk or RealDisk()
@@ -196,8 +196,8 @@ class DataDirectory:
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                # Keep the marker file of wal/vote.py, although its name ends in `.tmp`. Older releases delete it here,
-                # so a missing marker shows that an older release has run and the vote file may be outdated.
+                # Keep the marker that says that the vote file is current (wal/vote.py). Its name ends in `.tmp` on
+                # purpose: older releases do not update the vote file, and they delete the marker as a temporary file.
                 elif leftover.name != vote.PROOF_NAME:
                     leftover.unlink()
 

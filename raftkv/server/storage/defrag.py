@@ -1,13 +1,13 @@
 """Online defragmentation: copies the store, lets the copy catch up from the log, and switches to it.
 
 LMDB reuses free pages but never shrinks its file. So a thread makes a compact copy of the committed store, which then
-applies newer log entries in short steps. The log keeps these entries (`StoreDriver.hold_index`), so after a crash at
-any moment the old or the new file is complete together with the log. The steps:
+applies newer log entries in short steps. The log keeps these entries (`StoreDriver.hold_index`), so after a crash a
+replay of the log brings either file up to date. The steps:
 
     copy -> catch up -> rename the copy to the store's name, durably -> catch up -> switch within one loop iteration
 
-Before the rename, an error aborts the attempt and the member is unchanged. After it, commits to the old file would be
-lost, so an error stops the process.
+Before the rename, an error aborts the attempt and the member is unchanged. After the rename, an error stops the
+process: the old file is unlinked, so further commits to it would be lost.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ class Defragmentation:
         storage.before_install = lambda: self.stop(Overloaded("this member is installing a snapshot"))
 
     def start(self, done: Done) -> None:
-        """Start an attempt, or wait for the running one.
+        """Start a defragmentation unless one is running, and call `done` when it ends.
 
         The answer has before_bytes, after_bytes and seconds, or an error.
         """
@@ -235,14 +235,14 @@ class Defragmentation:
                     pass
                 if time.monotonic() >= ends_s:
                     break
-        copy.leases.take_granted_or_ended()  # Discard these lease changes: the live store has reported them.
+        copy.leases.take_granted_or_ended()  # Discard the copy's lease events: the live store reported the same ones.
         return copy.applied_index == store.applied_index and not store.is_applying
 
     async def _commit(self, copy: Store, finishing: bool) -> None:
         """Commit the copy once the log is durable up to the copy's applied index.
 
-        Raises NoSpace on a full disk. With `finishing` (the copy already has the store's file name), it pauses and
-        returns instead, so that the caller retries.
+        `finishing` means that the copy has already replaced the store's file, so the defragmentation cannot abort. On a
+        full disk this method then sleeps and returns, and the caller retries. Without `finishing`, it raises NoSpace.
         """
         while self._journal_durable_index() < copy.applied_index:
             await asyncio.sleep(JOURNAL_POLL_SECONDS)

@@ -2,8 +2,8 @@
 
 Open files keep working without their path, so such a member would acknowledge writes that its next start does not find.
 After every sync, and before it acknowledges the sync, the journal therefore checks the newest log file with one `stat`.
-The other files are checked twice a second. Only a missing or different file counts as a loss; a disk error proves
-nothing.
+The other files are checked twice a second. Only a missing or replaced file counts as lost. An I/O error during a check
+is ignored, because the file may still be there.
 """
 
 import os
@@ -25,9 +25,9 @@ _FileId: TypeAlias = tuple[int, int]  # device and inode
 class DirectoryWatch:
     """Checks the files of one member. A failed check raises DiskFailure, and `loss` describes the first failure.
 
-    `count_segments` returns the number of log files. `store_version` returns the same object for as long as the member
-    uses the same store file. It returns None while the member itself replaces that file, and NO_STORE while the file is
-    damaged and not in use.
+    `count_segments` returns the number of log files. `store_version` returns a token that changes when the member
+    switches to another store file. It returns None during such a switch, and NO_STORE while the file is damaged and
+    not in use.
     """
 
     def __init__(

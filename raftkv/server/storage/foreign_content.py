@@ -1,4 +1,4 @@
-"""Refuses a data directory that has no member yet, but is not empty either.
+"""Refuses to start a new member in a data directory that contains unrelated files.
 
 Such a directory is the volume of another program, or the wrong path. A member that started there would serve an empty
 store without users, beside the data that its clients expect.
@@ -19,8 +19,8 @@ RESCUED_PREFIX: Final = "rescued-"
 NAMES_SHOWN_MAX: Final = 5
 DEPTH_MAX: Final = 4
 
-# Any of these files shows that a member already uses the directory. Foreign files are then allowed, because an older
-# release may have started the member beside them.
+# Any of these files shows that a member already uses the directory. Unrelated files are then allowed, because an
+# older release may have created the member without checking for them.
 _OF_A_MEMBER: Final = ("member.json", "joining.json", "replacement-[0-9]*")
 # An interrupted start, a repair or a restore can leave these behind.
 _OWN: Final = (*ENTRIES, FOLDER, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
@@ -46,9 +46,9 @@ _HARMLESS: Final = (
 
 
 def check_no_foreign_content(path: Path) -> None:
-    """Raise ConfigError if the directory has foreign content. Changes nothing.
+    """Raise ConfigError if a new member's directory contains unrelated files. Changes nothing.
 
-    The message says what was found, and its advice follows the last semicolon.
+    The error message lists what was found. The text after its last semicolon tells the operator what to do.
 
     A directory that is missing or cannot be read passes: opening it reports that.
     """

@@ -1,8 +1,8 @@
 """The replica's journal on the write-ahead log. It syncs in the event loop while the disk is fast, else in a thread.
 
-Syncing in a thread costs two wake-ups per save, which is a sixth of the cluster's work for a write. But a slow sync in
-the loop delays heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as
-slow ones are frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
+Syncing in a thread costs two thread wake-ups per save: a sixth of all the work that the cluster does for a write. But a
+slow sync in the loop delays heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the
+thread as soon as slow ones are frequent (docs/contributing/decisions/0003). `WalJournal._sync` has the rules.
 
 Saves that arrive during a sync are synced together (group commit). A failed fsync stops the process, because the page
 cache can no longer be trusted. If the disk is full, the saves are kept, and the thread retries.
@@ -38,11 +38,10 @@ SLOW_SYNC_SECONDS = 0.010
 STALLED_SYNC_SECONDS = 0.100
 QUICK_SYNCS_MIN = 128  # After a series of this many fast syncs, the event loop syncs instead of the thread.
 QUICK_SYNCS_MAX = 16_384  # Each stall of the loop doubles the required number of fast syncs, up to this limit.
-# Reading the thread's CPU wait time (ProcessorWait) before each sync would add 4 % to a single put. So a reading is
-# reused for this long, and the duration of a slow sync can be underestimated by up to this much.
+# The time that a thread waits for a CPU is subtracted from a sync's duration. Reading that time from the kernel before
+# each sync would slow a put by 4 %, so a reading is reused for this long. Up to this much extra may then be subtracted.
 WAIT_READING_SECONDS = 0.005
-# The loop syncs while the count of fast syncs is at least a required number. Each slow sync subtracts that number. The
-# count is capped at this multiple of it, so at most this many slow syncs in a row can block the loop.
+# After at most this many slow syncs in a row, syncing moves from the event loop to the thread (see `WalJournal._sync`).
 SERIES_MAX = 4
 
 
@@ -135,7 +134,7 @@ class StallTimer:
 
 
 class WalJournal:
-    """Implements replica.ports.Journal. Used in the loop: after any number of saves, the owner calls `sync`."""
+    """Implements replica.ports.Journal. The event loop queues any number of saves and then calls `sync`."""
 
     def __init__(
         self,
@@ -156,12 +155,12 @@ class WalJournal:
         # This callback raises if the log's files were deleted, moved or replaced (directory_watch.py). It runs in
         # whichever thread currently uses the WAL.
         self.check_files: Callable[[], None] = lambda: None
-        self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
+        self._checked = ("", 0, 0)  # The path, device and inode of the newest log file when it was last checked.
         self._check_at = 0.0  # When the next full check is due, by time.perf_counter.
         self._observe_sync_seconds = observe_sync_seconds
         self._queue: TimedQueue[Save | Compaction | _ThreadCommand] = TimedQueue()
-        # The number of items that the thread has not reported as done. While it is above 0, only the thread uses the
-        # WAL.
+        # The number of requests that were queued for the journal's thread and are not yet reported as done. While it is
+        # above 0, only that thread uses the WAL.
         self._in_thread = 0
         self._in_loop: list[Save] = []  # The next `sync` writes these saves in the loop.
         self._next_ticket = 1
@@ -170,7 +169,7 @@ class WalJournal:
         self._written_ticket = 0
         self._synced_ticket = 0
         self._disk_full = False
-        self._quick_syncs = 0  # Fast syncs raise this count, and slow syncs lower it (see `_sync`).
+        self._quick_syncs = 0  # Fast syncs raise this score, slow ones lower it. While it is high, the loop syncs.
         self._quick_syncs_needed = QUICK_SYNCS_MIN
         self._stall_seconds_max = stall_seconds_max  # a sync that blocks the loop for longer is logged
         self._loop_held_since = 0.0  # When the sync that now blocks the loop began (monotonic seconds); 0 if none does.
@@ -233,7 +232,10 @@ class WalJournal:
             self.check_files()
 
     def oldest_save_seconds(self) -> float:
-        """How long the oldest pending save has been waiting for the disk. Call it about twice a second (StallTimer)."""
+        """How long the oldest pending save has been waiting for the disk.
+
+        Call it about twice a second: `StallTimer` assumes that the process was suspended during a long gap.
+        """
         return self._loop_stall.measure(self._unsaved[0][1] if self._unsaved else 0.0, time.monotonic())
 
     @property
@@ -250,7 +252,7 @@ class WalJournal:
         """Finish the queue, close the log, end the thread."""
         self.sync()
         self._hand_to_thread(_ThreadCommand.STOP)
-        # Poll instead of joining in a helper thread: the process limit may not allow another thread.
+        # Poll, because awaiting `join` needs another thread, which the system's limit on threads may not allow.
         while self._thread.is_alive():
             await asyncio.sleep(STOP_POLL_SECONDS)
         self._loop_wait.close()
@@ -261,7 +263,7 @@ class WalJournal:
         self._queue.put(item)
 
     def _on_thread_done(self, items: int, ticket: int) -> None:
-        """The thread has finished `items` items. `ticket` is the last save that became durable, or 0 if none did."""
+        """The thread has finished `items` requests. `ticket` is the last save that became durable, or 0 if none did."""
         self._in_thread -= items
         assert self._in_thread >= 0, "an item is reported once"
         if ticket:
@@ -352,8 +354,9 @@ class WalJournal:
     def _sync(self, *waits: ProcessorWait) -> bool:
         """Sync the WAL, and update the count that decides whether the loop or the thread syncs next.
 
-        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure how
-        long threads wait for a CPU: the calling thread, and also the loop's thread if it may hold the GIL meanwhile.
+        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure the
+        time spent waiting for a CPU, which does not count as sync time. They cover the calling thread, and also the
+        loop's thread if that thread may hold the GIL meanwhile.
         """
         started, waited = time.perf_counter(), 0.0
         for wait in waits:
@@ -378,8 +381,8 @@ class WalJournal:
             self.check_files()
             self._checked, self._check_at = found, started + WATCH_SECONDS
         self._observe_sync_seconds(seconds)
-        # Subtract the time spent waiting for a CPU. Moving the sync to the thread would not help a busy machine: it
-        # would add two more such waits per save.
+        # Time spent waiting for a CPU must not make the sync count as slow. Slow syncs move syncing to the thread, and
+        # on a busy machine that is worse: each save would wait for a CPU two more times.
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
         # The event loop syncs while `_quick_syncs` is at least `_quick_syncs_needed`. A fast sync adds 1, and a slow

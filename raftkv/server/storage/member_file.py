@@ -1,8 +1,8 @@
-"""The files `member.json` (this member's identity) and `peers.json` (incarnations of the others) of a data directory.
+"""The files `member.json` (this member's identity) and `peers.json` (the other members') of a data directory.
 
-`member.json` is created with the directory. It has the member's name, its random incarnation and the initial cluster,
-which is used until the log has the cluster's own records. `peers.json` has the first incarnation seen of every other
-member. A member that returns with another incarnation has lost its disk, and is refused: see server/member/joining.py.
+`member.json` is created with the directory. It has the member's name, its incarnation (a random id of the directory)
+and the initial members, which apply until the log lists the members. `peers.json` has each peer's first incarnation.
+A peer that returns with another incarnation has lost its disk, and is refused: see server/member/joining.py.
 After a restore or a recovery, `store/former_members.json` has the client addresses of the old cluster's members.
 """
 
@@ -52,7 +52,7 @@ class Membership:
 
     @property
     def is_restored(self) -> bool:
-        """Whether a restore or a recovery created this member. Only then does `ids` list this member alone."""
+        """Whether a restore or a recovery created this member. In no other case is it the only one in `ids`."""
         return list(self.ids) == [self.name]
 
     def peers(self) -> dict[NodeId, tuple[str, str]]:
@@ -116,9 +116,9 @@ class Incarnations:
             raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
 
     def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
-        """Return the incarnation that a peer had at its first connection. For a new peer, save it first.
+        """Return the incarnation (data directory id) that a peer had at its first connection. Save that of a new peer.
 
-        With `may_change` this connection counts as the first one. Raises Overloaded if the incarnation cannot be saved:
+        With `may_change`, `incarnation` replaces the saved one. Raises Overloaded if the incarnation cannot be saved:
         the peer is not accepted then, but may try again.
         """
         known = self._seen.get(str(node_id))

@@ -2,8 +2,8 @@
 
 The survivor's whole log is applied, including entries that it does not know to be committed: some of them may have been
 acknowledged to clients. Entries that only the lost members had are lost. If the log is damaged, the store alone can be
-used (`keep_log`). The new data is built inside the old directory and is swapped in at the end (replacement.py). The old
-data is kept unchanged.
+used (`keep_log=False`). The new data is built inside the old directory and is swapped in at the end (replacement.py).
+The old data is kept unchanged.
 """
 
 import contextlib
@@ -74,7 +74,7 @@ class Survivor:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The result of a recovery or restore. `backup`: where the old data is; None if there was none."""
+    """The result of a recovery or restore. `backup` is the path of the replaced data; None if there was none."""
 
     membership: Membership
     revision: Revision
@@ -132,10 +132,10 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
 def _open_usable_store(
     directory: DataDirectory, membership: Membership, limits: Limits, keep_log: bool
 ) -> tuple[Store, str]:
-    """Open the store of a stopped member. Returns the store, and the reason if its file is unusable.
+    """Open the store of a stopped member. Returns the store, and why its file is unusable (empty if it is usable).
 
-    If the log must replace the store, an empty in-memory store is returned. Raises Corruption if the store is damaged
-    and the log does not go back to the first entry.
+    If the data must be rebuilt from the log, the returned store is an empty one in memory. Raises Corruption if the
+    store is damaged and the log does not go back to the first entry.
     """
     empty = Store.open(MemoryKeyspace(), limits)
     if not _has_store_file(directory):
@@ -169,7 +169,8 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
     try:
         check_whole(str(directory.store_file), limits.map_bytes)
     except Corruption as error:
-        # Drop the usual advice to replace the member: that needs a majority, which a cluster in recovery has lost.
+        # Cut the advice to replace the member from the message. Replacing a member needs a majority, and a cluster that
+        # is being recovered has none.
         found = error.message.partition(f": {REPLACE_MEMBER}")[0]
         message = f"{found}, so this member has lost its store: {OTHER_SOURCES}"
         if (sums := Path(f"{directory.store_file}{SUMS_SUFFIX}")).exists():
@@ -362,7 +363,7 @@ def restore(
     """Create a data directory from a backup, for a new cluster of one member.
 
     If `cluster_name` is None, the name in the backup is used. With `replaces`, the directory may already have data,
-    which is moved aside. The cluster gets the limits of the backup, raised to the values in `at_least`.
+    which is moved aside. The cluster gets the limits of the backup, or those in `at_least` where they are higher.
 
     A cluster restored from an etcd file keeps etcd's revision and history, unless `raises_revision` is set or the
     replaced data has a higher revision. The limits are raised so that etcd's data fits.

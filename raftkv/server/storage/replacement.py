@@ -1,8 +1,8 @@
 """Replaces all data of a data directory with new data that was built inside it.
 
-The directory is often a mount point below a read-only parent, so it cannot be renamed. Each part is renamed instead.
-The commit point is the rename of the finished new data to `replacement-N`. After a later crash, the next process that
-opens the directory completes the replacement.
+The directory is often a mount point below a read-only parent, so it cannot be renamed. Its files and subfolders are
+renamed one by one instead. The commit point comes first: the folder with the new data is renamed to `replacement-N`.
+After a crash beyond that point, the next process that opens the directory completes the replacement.
 """
 
 import os
@@ -18,7 +18,7 @@ _READY_NAME: Final = "replacement-"
 _OLD_NAME: Final = "before-recovery-"
 _FOLDERS: Final = ("wal", "store", "snapshots")
 _FILES: Final = ("peers.json", "member.json")
-# What a data directory may contain before it has a member, besides the leftovers of a recovery.
+# The names that a data directory may contain before a member is created in it. A recovery may leave others behind.
 ENTRIES: Final = frozenset({*_FOLDERS, *_FILES, "LOCK", "joining.json", "lost+found"})
 
 

@@ -15,7 +15,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, sync_direct
 if TYPE_CHECKING:
     from raftkv.server.storage.etcd_file.contents import EtcdContents
 
-ETCD_CLUSTER_NAME: Final = "default"  # etcd clusters have no name, so the setting's default is used.
+ETCD_CLUSTER_NAME: Final = "default"  # etcd clusters have no name, so a restored one gets raftkv's default name.
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ def open_etcd_file(path: Path, *, with_users: bool = True) -> Iterator["EtcdCont
 
 @contextmanager
 def open_source(path: Path, limits: Limits, *, with_users: bool) -> Iterator[Source]:
-    """Verify a file of either kind. Raises Corruption, Unsupported, DataDirectoryInUse and OSError."""
+    """Verify a raftkv backup or an etcd database. Raises Corruption, Unsupported, DataDirectoryInUse and OSError."""
     with open_etcd_file(path, with_users=with_users) as etcd:
         if etcd is None:
             info = inspect(str(path))

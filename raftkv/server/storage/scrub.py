@@ -40,7 +40,7 @@ class Scrub:
         Thread(target=self._run, name="scrub", daemon=True).start()
 
     def close(self) -> None:
-        """Stop the thread. This does not wait: closing the keyspace waits for a page check in progress."""
+        """Tell the thread to stop. There is no need to join it: closing the store waits for a running page check."""
         self._stopped.set()
 
     def _run(self) -> None:

@@ -9,7 +9,7 @@
 | more than a bit of the log | goes on with what remains (server/member/startup.py, wal/damage.py) |
 | more than a bit of member.json or peers.json | stops: its identity and its known peers cannot be reconstructed |
 
-Every error about the store ends in `repair`, both at startup and while running. Replaced files are kept for
+`repair` handles every error about the store, both at startup and while running. Replaced files are kept for
 investigation in the folder `damaged` of the data directory, until newer ones arrive or space is short.
 """
 
@@ -38,13 +38,14 @@ log = logging.getLogger("raftkv.repair")
 # disk is failing.
 ATTEMPTS_MAX: Final = 3
 
-# Repairs after a divergence are limited: a bug could cause one repeatedly, and each repair transfers the whole store.
+# A member whose store differs from a quorum's repairs itself at most this often per day. A bug could cause the
+# difference again and again, and each repair transfers the whole store.
 DIVERGENCES_PER_DAY_MAX: Final = 3
 
 _ATTEMPTS_NAME: Final = "attempts"
 
-# `repair` passes the store's damage to the re-executed process in this environment variable. It is not saved in a file,
-# so a later start checks the store again: an operator may have replaced it.
+# This environment variable describes the store's damage to the process that restarts for a repair. A file is not used,
+# because any later start must check the store again: an operator may have replaced the store meanwhile.
 _STORE_DAMAGE_VARIABLE: Final = "_RAFTKV_STORE_DAMAGE"
 
 
@@ -119,8 +120,8 @@ def _has_all_entries(directory: DataDirectory) -> bool:
 def can_redo(files: LogFiles, before: FindValue, after: FindValue) -> bool:
     """Whether replaying the log can redo a store commit. The log must have all entries that the commit applied.
 
-    `before` and `after` read the store before and after the commit. A commit that applied no entries counts as not
-    redoable, because it may come from a restore, whose changes are not in the log. Raises Unsupported.
+    `before` and `after` look up values in the store as it was before and after the commit. The result is False if the
+    commit applied no entries: a restore may have made it, and a restore's changes are not logged. Raises Unsupported.
     """
     if files.damage:
         return False
@@ -170,7 +171,10 @@ def report_log(path: Path, recovered: Recovered) -> None:
 
 
 def on_whole(path: Path) -> None:
-    """Clean up once the member has all its data again: reset the attempts, and move a damaged log to `damaged`."""
+    """Clean up once the member has all its data again: reset the count of repair attempts.
+
+    Also move any damaged log files to the folder `damaged`.
+    """
     try:
         (path / FOLDER / _ATTEMPTS_NAME).unlink(missing_ok=True)
         if segments := list(path.glob(f"wal/*{DAMAGED_SUFFIX}")):
@@ -200,7 +204,7 @@ def free_space(path: Path) -> None:
 def _count_attempt(path: Path) -> Path:
     """Count a repair attempt, and return the folder for damaged files.
 
-    If the disk is full, the count is lost: that must not prevent the replacement of a store.
+    If the disk is full, the attempt is not counted, so that the repair can still go on.
     """
     folder = path / FOLDER
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -89,7 +89,7 @@ class IncomingSnapshot:
             assert self._receiver is not None, "there is a receiver"
             is_expected = offset == self._receiver.next_offset
             next_offset = self._receiver.write(offset, data)
-            if is_expected:  # Only the expected chunk is written, so only it proves that the disk has space again.
+            if is_expected:  # A chunk at any other offset is not written, so it does not prove that the disk has space.
                 self.refused_index = 0
             return next_offset
         except NoSpace as error:
@@ -126,7 +126,7 @@ class IncomingSnapshot:
             self._remove(path)
 
     def _remove(self, part: Path) -> None:
-        """Rename a partial file at once, so that no transfer resumes it, and delete it in the thread.
+        """Rename a partial snapshot at once, so that no transfer resumes it, and delete it in a background thread.
 
         After a crash, the next start deletes it.
         """

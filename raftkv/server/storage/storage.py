@@ -41,11 +41,11 @@ COMPACTION_PAUSE_SECONDS = 0.008  # The pause between compaction steps, which ta
 # This shorter pause applies when the store exceeds half of its quota, because writes may need the space soon.
 URGENT_COMPACTION_PAUSE_SECONDS = 0.001
 RELEASE_PAUSE_SECONDS = 0.01
-# After a commit, its events are freed from memory in steps of this many. A step takes about a millisecond.
+# A commit's MVCC events are freed from memory afterwards, this many per step. A step takes about a millisecond.
 RELEASED_PER_STEP = 4096
 COMPACTION_COMMIT_SECONDS = 0.1  # The minimum time before compaction may trigger another commit.
 COMMIT_RETRY_SECONDS = 1.0  # The delay before a retry when the disk was full.
-# A failure to make a snapshot is reported for this long. If a follower still needs one, retries renew the report.
+# `snapshot_failure` reports a failure to make a snapshot for this long. Each failed retry restarts the period.
 SNAPSHOT_FAILURE_SECONDS = 10.0
 SNAPSHOT_LOG_SECONDS = 30.0  # The minimum time between log messages about failed snapshots.
 
@@ -64,7 +64,7 @@ class StoreDriver:
         put_aside: Callable[[], None] | None = None,
         can_redo: CanRedo | None = None,
     ) -> None:
-        """Open the store. `can_redo` tells whether the log can redo a commit of the store (see `PageSums`).
+        """Open the store. `can_redo` tells whether replaying the log can repeat a store commit (see `PageSums`).
 
         If `put_aside` is given, `store_file` is damaged and is not opened. `put_aside` is called to move the file away
         when the first snapshot arrives.
@@ -80,13 +80,13 @@ class StoreDriver:
         self.snapshot_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self.chunk_thread = ThreadPoolExecutor(1, thread_name_prefix="chunks")
         for thread in (self.commit_thread, self.snapshot_thread, self.chunk_thread):
-            thread.submit(int)  # Start the thread now: later the process limit may not allow a new one.
+            thread.submit(int)  # Start the thread now: later the system's limit on threads may be reached.
         self._committing: asyncio.Future[None] | None = None
         self._next_commit_at = self._next_compaction_commit_at = 0.0
         self._compaction_handle: asyncio.TimerHandle | None = None
         self._replacing = False
         self.refusal: RaftKVError | None = None  # While this error is set, all reads fail with it.
-        # The log keeps the entries after this index for the defragmentation's copy (defrag.py).
+        # The log keeps the entries after this index, because a defragmentation must apply them to its copy (defrag.py).
         self.hold_index: Index | None = None
         self.commits_paused = False  # True during the last step of a defragmentation.
         self.before_install: Callable[[], Awaitable[None]] | None = None
@@ -127,7 +127,7 @@ class StoreDriver:
 
     @property
     def durable_applied_index(self) -> Index:
-        """The index of the last entry that is on disk in the store and, during a defragmentation, in its copy."""
+        """The applied index that is durable in the store. During a defragmentation, the copy's index if it is lower."""
         durable_index = self.store.durable_applied_index
         return durable_index if self.hold_index is None else min(durable_index, self.hold_index)
 
@@ -180,7 +180,7 @@ class StoreDriver:
         return self._replacing
 
     def replace_store(self, store: Store) -> Store:
-        """Switch to another store with the same state, whose file already has the store's name.
+        """Switch to a copy of the store with the same state. The copy's file has already replaced the old file.
 
         The caller closes the old one.
         """

@@ -6,8 +6,8 @@ clears that alarm while a majority has free space (replica/space.py). An operato
 compaction are allowed during NOSPACE, because they free space. Only the kind of a command counts, as in etcd: a put
 needs space even if its value is smaller than the old one.
 
-A write wrapped in RESERVED is allowed during NOSPACE, too, so that running work can finish. Sizes are not replicated,
-so the leader limits these commands before they reach the log (replica/admission.py).
+A write wrapped in the command RESERVED is allowed during NOSPACE, too, so that clients can finish work in progress.
+Apply cannot check the size, so the leader limits these writes before they reach the log (replica/admission.py).
 """
 
 from typing import Final

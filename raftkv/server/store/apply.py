@@ -3,7 +3,7 @@
 Apply is deterministic: it reads only the batch and the state, never a clock, a random source or the order of a set. A
 command that is refused is answered with a failure and has changed nothing. Only corruption raises. Each command is
 atomic and, if it changes anything, creates one revision. `_HANDLERS` lists every command that can be in the log. The
-handler of a command that can be large returns steps (steps.py) instead of an answer.
+handler of a possibly large command returns a generator (steps.py), so that the event loop can run between its steps.
 """
 
 import re
@@ -90,14 +90,14 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
     stats = state.mvcc.stats
     txns_before = stats.txns
     for group in groups:
-        # Transactions of hundreds of workers can queue up behind a long entry and then arrive in a single entry.
-        # Yielding keeps such an entry from blocking the event loop.
+        # While a slow log entry is applied, hundreds of clients' transactions can queue up and be batched into one
+        # entry. Yielding keeps that entry from blocking the event loop.
         if stats.txns - txns_before >= TXNS_PER_STEP:
             txns_before = stats.txns
             yield
         answers += [(yield from _apply_group(state, group))]
     if pools.requests.by_id or pools.dirty:
-        schedule_pools(state)  # Pool resources that this log entry has freed go to waiting requests at once.
+        schedule_pools(state)  # If this entry freed capacity in a resource pool, grant it to waiting requests.
     return answers
 
 
@@ -108,7 +108,8 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
     state.user, state.auth_revision = user, auth_revision
     if state.auth_enabled:
         refusal = caller_error(state)
-        # The user is checked before the session, so that the client can retry after logging in again.
+        # Check the user before the session is used. Otherwise the session would cache the refusal, and a retry after a
+        # new login would get the same answer.
         if refusal is not None:
             return (yield from _run_some(state, commands, is_system_command, refusal))
     if session_id is None:
@@ -393,7 +394,8 @@ def _take(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     validate(command, settings)
     _check_guards(state.mvcc, command[2])
-    # The answer must be small enough for the session to keep. Otherwise a retry could not tell which keys were taken.
+    # The answer must fit in the session's cache of answers. Otherwise a client that retries could not learn which keys
+    # its first attempt has removed.
     bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
     taken = yield from operations.take(state.mvcc, command, bytes_max, settings.key_bytes_max)
     return [OK, state.mvcc.finish(), taken]

@@ -42,7 +42,7 @@ def is_bbolt(file: BinaryIO) -> bool:
 
 
 class BboltFile:
-    """The buckets of an open file. All methods raise Corruption if it is damaged, and OSError.
+    """Reads the buckets of an open bbolt file. All methods may raise OSError, or Corruption if the file is damaged.
 
     `size_bytes` and `sha256` cover the pages only, without the appended checksum.
     """
@@ -57,7 +57,7 @@ class BboltFile:
         self.has_checksum = total_bytes % _ALIGNMENT == _SHA256_BYTES
         self.size_bytes = total_bytes - total_bytes % _ALIGNMENT
         self.sha256 = self._verified_hash()
-        # Both meta pages must be valid. Falling back to the older one, as bbolt does, would silently lose writes.
+        # Both meta pages must be valid. bbolt uses the older one if the newer is damaged, which silently loses writes.
         first = self._read_meta(0)
         self._meta = max(first, self._read_meta(first.page_bytes))
         if self._meta.end * self._meta.page_bytes > self.size_bytes:
@@ -135,8 +135,8 @@ class BboltFile:
     def _walk(self, page: bytes, depth: int, first_key: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values below a page.
 
-        `first_key` is the key that the parent branch has for this page. It is checked because a damaged page number can
-        point to an outdated page.
+        The page must start with `first_key`, which comes from its parent. This check detects a damaged page number in
+        the parent that points to an outdated page.
         """
         number, kind, count, _ = _PAGE.unpack_from(page)
         is_empty_bucket = kind == _LEAF and depth == 0

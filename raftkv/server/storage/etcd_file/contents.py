@@ -1,4 +1,4 @@
-"""What the buckets of etcd's database mean, in the terms of raftkv's store. Their numbers are big-endian.
+"""Converts the buckets of etcd's database to the data of raftkv's store. Integers in the buckets are big-endian.
 
 | bucket | key | value |
 |---|---|---|
@@ -119,7 +119,10 @@ class EtcdContents:
                     raise self.file.damage(f"the record of revision {revision} is invalid")
 
     def _survey_events(self) -> dict[bytes, int]:
-        """Scan all events for the last revision and the limits that they need. Returns the lease id by leased key."""
+        """Scan all events to find the last revision and which size limits must be raised to hold the data.
+
+        Returns a map from each key that has a lease to the lease's id.
+        """
         lease_of_key: dict[bytes, int] = {}
         longest_key, largest_value = (0, b""), (0, b"")  # a size, and the key
         most_puts = most_bytes = puts = put_bytes = last_revision = last_sub = 0
@@ -161,7 +164,7 @@ class EtcdContents:
             self.limits_needed[limit] = max(self.limits_needed.get(limit, 0), min(wanted, RULES[limit].highest))
 
     def _need_count(self, limit: str, count: int) -> None:
-        """Record that `limit` must be raised if `count` exceeds half of its default, so that the count can grow."""
+        """If `count` exceeds half the default of `limit`, record that the limit must be raised to twice `count`."""
         self._need(limit, 2 * count, headroom=1)
 
     def _need_size(self, limit: str, what: str, size_bytes: int, key: bytes) -> None:
@@ -234,8 +237,8 @@ class EtcdContents:
         for one in record.keyPermission:
             if not READ <= one.permType <= READWRITE:
                 raise Unsupported(f"the role {role!r} has a permission of an unknown kind: {_WITHOUT_USERS}")
-            # Older versions of etcd stored invalid ranges, which cover no key there. They are left out, because they
-            # could cover keys here: an empty key sorts last in etcd, but first in raftkv.
+            # Older versions of etcd stored permissions with invalid key ranges, which grant nothing in etcd. They are
+            # left out because they could grant access in raftkv: an empty key sorts last in etcd, but first in raftkv.
             if not is_valid_range(one.key, one.range_end):
                 self.notes.append(
                     f"the permission of the role {role!r} from {one.key[:_KEY_BYTES_SHOWN]!r} to "
@@ -247,7 +250,7 @@ class EtcdContents:
 
 
 def _password_hash(user: str, stored: bytes) -> str:
-    """A user's bcrypt hash. Returns "" for any other text: etcd stores such a text, but accepts no login with it."""
+    """Return `stored` if it is a bcrypt hash, else "". etcd may store other text, but accepts no login with it."""
     found = _BCRYPT.match(stored)
     if found and int(found[1]) > BCRYPT_COST_MAX:
         raise Unsupported(
