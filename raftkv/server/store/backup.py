@@ -175,7 +175,7 @@ def verify(path: str) -> tuple[int, str]:
 
 
 def _packer_of(file: BinaryIO) -> str:
-    """The archiver or compressor that produced the file, or "". For example, k3s and RKE2 can zip their snapshots."""
+    """The archiver or compressor that produced the file, or "". For example, k3s and RKE2 can zip etcd snapshots."""
     start = os.pread(file.fileno(), _ALIGNMENT, 0)
     return next((name for name, (offset, magic) in _PACKERS.items() if start.startswith(magic, offset)), "")
 

@@ -15,10 +15,11 @@ from raftkv.server.store.store import Store
 ITEMS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 1024 * 1024
 PREFIX_BYTES_MAX: Final = 64
-# A root is a prefix of one path segment, such as `jobs/`. At this many roots, the smaller half of them is merged into
-# one total, `_rest`.
+# A root is a prefix of one path segment, such as `jobs/`. When there are this many roots, the half that uses the least
+# space is merged into one total, `_rest`.
 ROOTS_MAX: Final = 1_024
-# A branch is a prefix of two segments. A root with more branches than this is counted as a single prefix.
+# A branch is a prefix of two segments, such as `jobs/mail/`. If `jobs/` has more branches than this, only its total is
+# kept.
 BRANCHES_MAX: Final = 16
 
 # Matches the first one or two segments of a key, each with its separator (`/` or `:`): `a/` for `a/b`, and `a/b/` for

@@ -1,8 +1,8 @@
 """Writes a frozen overlay (the applied changes held in memory) to the keyspace, in one transaction.
 
-`run` belongs to the commit thread. It reads the frozen overlay, which no longer changes. The keyspace receives the
-changes in pieces of a few thousand items, so that no single call holds the interpreter lock for long while the event
-loop needs it. A key that was written many times is written to HEAD once.
+`run` is called in the commit thread. That is safe because a frozen overlay no longer changes. The keyspace receives the
+changes in batches of a few thousand items, so that no single call keeps the GIL from the event loop for long. Of a key
+that was written many times, only the newest record goes into the table HEAD.
 """
 
 from dataclasses import dataclass

@@ -61,8 +61,8 @@ def _add_event(keyspace: Keyspace, overlay: Overlay, record: bytes) -> None:
     if old is not None:
         overlay.supersede(key, old[:POINTER_BYTES])
     if record[POSITION_BYTES] == DELETE_EVENT:
-        # `old` is None if the deleted version was compacted away. The tombstone is stored anyway, because a watch from
-        # the compacted revision must receive it.
+        # The tombstone is stored even if the version that it deletes was compacted away (`old` is None). A watch that
+        # starts at the compacted revision must still receive the delete event.
         overlay.supersede(key, record[:POINTER_BYTES])
         overlay.deleted_revision = revision_of(record)
         overlay.add(key, record, None)

@@ -42,7 +42,7 @@ class Cluster:
         self.configuration = b""  # data of the last applied ENTRY_CONFIGURATION; empty before the first one
 
     def create(self, command: Command) -> None:
-        """CREATE_CLUSTER. A second one changes nothing: a new leader may propose it before it has applied the first.
+        """Apply CREATE_CLUSTER. A duplicate is ignored: a new leader may propose one before it has applied the first.
 
         Raises InvalidRequest.
         """
@@ -90,7 +90,7 @@ class Cluster:
             record["pending"], record["wants_vote"] = known["pending"], known["wants_vote"]
 
     def record(self, command: Command) -> None:
-        """RECORD_MEMBER: a node that is about to be added, or a member with a new address. Raises InvalidRequest."""
+        """RECORD_MEMBER: record a node before it is added, or a member's new address. Raises InvalidRequest."""
         if len(command) != 6:
             raise InvalidRequest(f"RECORD_MEMBER must have 6 items, not {len(command)}")
         _, _, node_id, name, peer_address, wants_vote = command
@@ -145,8 +145,8 @@ class Cluster:
     def raise_alarm(self, member: int, kind: int, on: bool) -> bool:
         """A valid ALARM command: raise or clear an alarm. Returns False if there was nothing to clear.
 
-        Clearing also removes the alarm that a member has raised because of its quota. The member raises it again if it
-        is still over the quota.
+        Clearing NOSPACE also removes the OVER_QUOTA alarm that the member has raised itself. The member raises it again
+        if its store is still over the quota.
         """
         alarm = (member, kind)
         if on:
@@ -159,7 +159,10 @@ class Cluster:
         return was_raised
 
     def announce_downgrade(self, target: str) -> bool:
-        """Apply a valid DOWNGRADE. Returns False if a downgrade is already announced, or there is none to cancel."""
+        """Announce a downgrade to the version `target`, or cancel it if `target` is empty.
+
+        Returns False if a downgrade is already announced, or there is none to cancel.
+        """
         if bool(target) == bool(self.downgrade):
             return False
         self.downgrade = target
@@ -188,7 +191,7 @@ class Cluster:
     def reset_to_new_cluster(
         self, cluster_id: int, cluster_name: str, node_id: NodeId, name: str, peer_address: str, configuration: bytes
     ) -> None:
-        """Turn this record into that of a new cluster with one member. The settings stay."""
+        """Reset the cluster's id, name and membership to those of a new one-member cluster. The settings stay."""
         self.removed.update(dict.fromkeys(self.members))
         self.cluster_id, self.cluster_name, self.configuration = cluster_id, cluster_name, configuration
         self.alarms.clear()

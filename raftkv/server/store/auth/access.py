@@ -7,8 +7,8 @@ Commands that etcd does not have follow the same principle: the user must be abl
 to write what the command changes. Apply checks writes; the code that answers reads, watches, waits and admin requests
 checks those. Each check uses the applied state of this member, so a revoked permission is lost at once.
 
-The user of a write group (a client's batch) is checked once, before its session is used. So a retry after a new login
-finds the session unchanged. Members' own commands have no user and are not checked, as no client can send them.
+The login of a client's batch is checked once, before the batch is recorded in the client's session. So a rejected batch
+can be retried after a new login. Members' own commands have no user and are not checked, as no client can send them.
 """
 
 from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Iterator, Sequence
@@ -215,8 +215,8 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """
     _, _, compares, success, failure = command
     for compare in compares:
-        # `covers_key` also permits the keys of requests in pools that the user may see. That is safe for a comparison,
-        # which cannot read older revisions.
+        # `covers_key` also permits the key of a pool request if the user may see the request's current pool. That is
+        # safe here: a comparison cannot read older revisions, at which the key may have belonged to another pool.
         _require(grants.read.covers(compare[2], compare[4]) if compare[4] else grants.read.covers_key(compare[2]))
     for branch in (success, failure):
         for operation in branch:
@@ -298,8 +298,9 @@ def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """Changing a pool needs write permission on its pool key.
 
-    While the store has FIRST_FORMAT, only POOL_CONFIGURE gets the detailed error message. The older commands keep the
-    generic one, because answers are stored in sessions and must be equal on older members.
+    While the store has the format FIRST_FORMAT, members of older releases may be in the cluster. Errors are stored in
+    the replicated sessions, so all members must produce the same message. Therefore only POOL_CONFIGURE, which those
+    releases lack, gets the detailed message in that format.
     """
     key = pool_key(command[2])
     if not grants.write.covers_key(key):
@@ -330,7 +331,7 @@ def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Check the user's per-pool rights. Without them, as in FIRST_FORMAT, the keys of all pools must be readable."""
+    """Check a read of pools. A user without per-pool rights needs read permission on the keys of all pools."""
     if isinstance(grants, PoolGrants):
         grants.check_read(command)
     else:
@@ -350,7 +351,7 @@ def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterabl
 
 
 def _keys_in_doubt(keys: SortedKeys, coverage: Coverage) -> Iterator[bytes]:
-    """The keys that must be checked one by one: those outside the permitted ranges, and all keys of pools.
+    """The keys whose permission must be checked one by one: those outside `coverage`, and those that pools use.
 
     The permission for a key of a pool request also depends on who owns the request.
     """

@@ -108,8 +108,8 @@ def _user_delete(state: "State", command: Command) -> Answer:
 def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> None:
     """Raise InvalidRequest for a USER_CHANGE_PASSWORD of a no-password user. Apply would ignore the new password.
 
-    The leader calls it before proposing. Apply cannot refuse the command, because members of earlier releases would
-    accept it.
+    The leader calls this before proposing. Apply cannot refuse the command: members of earlier releases would accept
+    it, and the replicas would diverge.
     """
     user = auth.users.get(command[2])
     # Only a caller who may change passwords gets this error. Other callers get `permission_denied` from apply, and
@@ -122,7 +122,7 @@ def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> 
 
 
 def _change_password(state: "State", command: Command) -> Answer:
-    """A user without a password stays without one, as in etcd. See `check_password_is_used`."""
+    """Change a password. As in etcd, the new password is ignored for a user who was added with --no-password."""
     _, _, name, password = command
     user = _user(state, name)
     if not user.no_password:

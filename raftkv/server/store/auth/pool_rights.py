@@ -1,12 +1,12 @@
 """Per-pool permissions, and the ownership of pool requests. Both apply from the store format TEAMS_FORMAT on.
 
-A pool right is an ordinary key permission, on a key that exists only as a name. Write on `pool_key` allows
-administering the pool, and read allows seeing it. Write on `use_key` allows using it. Write on `grant_key(id)` allows a
-request with that id in every pool.
+A pool right is an ordinary key permission on a special key, which need not exist. Write permission on `pool_key` allows
+administering the pool, and read permission allows seeing it. Write permission on `use_key` allows making requests in
+the pool. Write permission on `grant_key(id)` allows a request with that id in every pool.
 
-A request ends when its key is deleted, so every write that can reach the key has to respect the owner. Therefore
-ownership is built into the key ranges that a user may write. So the rules of access.py for puts, deletes, transactions
-and leases need no case for pools.
+Deleting a request's key ends the request, so every write must respect the request's owner. This module therefore
+removes the keys of other users' requests from the ranges that a user may write. The rules in access.py for puts,
+deletes, transactions and leases then need no special case for pools.
 """
 
 from typing import Any, Final, Iterable, Sequence
@@ -47,7 +47,7 @@ def _touches(coverage: Coverage, prefix: bytes) -> bool:
 
 
 class PoolGrants(Grants):
-    """A user's key permissions plus the pool rights they imply. It is for users with access below `raftkv.pools/`."""
+    """The key permissions of a user who has some access below `raftkv.pools/`, plus the pool rights that they imply."""
 
     __slots__ = ("_pools", "administers_all", "granted", "sees_any")
 
@@ -83,7 +83,7 @@ class PoolGrants(Grants):
         """Whether the user may end or change the request."""
         if any(administers(self.granted, pool) for pool in request.demand):
             return True
-        # The request has no owner: it was made while authentication was off, or while the store had FIRST_FORMAT.
+        # A request has no owner if it was made while authentication was off, or before the store format had owners.
         if not request.user:
             return self.granted.write.covers_key(grant_key(request.id))
         return request.user == self.user and self.may_request(request.id, request.demand)
@@ -113,7 +113,7 @@ class PoolGrants(Grants):
             )
 
     def owns_key(self, key: bytes) -> bool:
-        """Whether the key belongs to one of the user's requests. An owner may see and end it without any permission."""
+        """Whether the key is that of a request of this user. A user needs no permission to see or end its requests."""
         request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         return request is not None and request.user == self.user
 
@@ -170,7 +170,7 @@ class _Readable(Coverage):
 
 
 class _Writable(Coverage):
-    """The granted write ranges, plus the keys of requests that the user controls, minus those of other requests."""
+    """The granted write ranges. For the key of a pool request, `PoolGrants.controls` decides instead of the ranges."""
 
     __slots__ = ("_grants",)
 
@@ -185,8 +185,8 @@ class _Writable(Coverage):
         return self._grants.controls(request) and (key == _key_of(request) or Coverage.covers_key(self, key))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # Only an administrator of all pools may write a range that overlaps the keys of requests. Checking the owner of
-        # each request in the range would take too long.
+        # Only an administrator of all pools may write a range that overlaps the keys of pool requests. For other users,
+        # the owner of each request in the range would have to be checked, which would take too long.
         if range_end and not self._grants.administers_all and _REQUEST_KEYS.parts(key, range_end):
             return False
         return Coverage.covers(self, key, range_end)

@@ -1,11 +1,11 @@
 """Decides the owner, the tenant and the maximum weight of a pool request while authentication is on.
 
-The tenant is the name that a request counts against in a pool's quotas and fair share: the user's name or one of its
-roles. Choosing among these must give no advantage. So if the pool has a quota or a weight for one of them, that name
-must be used. Otherwise a user can use only one of its names at a time in a pool.
+A request counts against its tenant in a pool's quotas and fair share. The tenant is the user's name or one of its
+roles. Users must gain nothing by switching names. So if the pool has a quota or a weight for one of a user's names, the
+user must use that name. Otherwise the user's concurrent requests in the pool must all use one name.
 
-Before the store format TEAMS_FORMAT, the tenant was free text, and a request needed write permission on its grant's
-key. A client with that permission may still use names that belong to no user or role.
+Before the store format TEAMS_FORMAT, any client with write permission on `grant_key(id)` could name any tenant. For
+compatibility, such a client may still use names that belong to no user or role.
 """
 
 from contextlib import suppress
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
-    """The owner ("" if there is none) and the tenant of a valid request. Raises PermissionDenied."""
+    """The owning user ("" if none) and the tenant (quota account) of a valid pool request. Raises PermissionDenied."""
     _, _, request_id, _, demand, options = command
     named: str = options.get("tenant", "")
     known = state.pools.requests.get(request_id)
@@ -46,7 +46,7 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     if known is None or known.weight != options.get("weight", 0):
         _check_weight(grants, pools, options)
     if known is not None:
-        # The request exists already. If `named` is not its tenant, `request_grant` refuses the command later.
+        # The request exists already. `request_grant` later refuses the command if it names a different tenant.
         return grants.user, named
     return grants.user, _new_tenant(state.auth, state.pools, grants, command)
 
@@ -108,7 +108,7 @@ def _takes_free_name(pool: Pool, name: str) -> bool:
 
 
 def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:
-    """The tenants that the user may name in a request. If `wanted` is one of them, the others may be omitted."""
+    """The tenants that the user may name in a request. If `wanted` is allowed, the result may be just `{wanted}`."""
     own = {grants.user, *grants.roles}
     names = own - {ANY_TENANT}
     listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
@@ -121,8 +121,8 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     in_use: set[str] = set()
     for request in all_pools.requests.values():
         if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
-            # Members iterate over the requests in different orders, so `in_use` differs between them at this point.
-            # Only `wanted` is returned, which keeps the result deterministic.
+            # This early return must give the same result on all members. So it leaves out `in_use`, whose content so
+            # far depends on the order of `requests`, and that order differs between members.
             if request.tenant == wanted:
                 return {wanted}
             in_use.add(request.tenant)

@@ -5,10 +5,9 @@
     auth/role/<name>     -> [[kind, key, range_end], ...]
     auth/quota/<role>    -> {kind: limit}, since TEAMS_FORMAT
 
-`revision` increases with every change, as in etcd. Logins before revision `since` are invalid: for a user, it is the
-revision of its last password change; for the cluster, that of the last time authentication was disabled. A change of a
-role ends no login, because permissions are looked up when a command is applied. access.py has the rules for each
-command.
+`revision` increases with every change, as in etcd. Logins older than the revision `since` are invalid. A user's `since`
+is its last password change. The `since` in `auth` is the last time authentication was disabled. Changing a role ends no
+login, because permissions are looked up when a command is applied. access.py has the rules for each command.
 """
 
 from collections import deque
@@ -34,7 +33,8 @@ _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 ISSUED_MAX: Final = 100_000
 
-_generations = count(1)  # shared by all stores of a process, so that no two of them have the same generation
+# The source of `Auth.generation`. All stores of a process share it, so that no two of them draw the same number.
+_generations = count(1)
 
 
 @dataclass(slots=True, repr=False)
@@ -80,7 +80,7 @@ class Auth:
         self.quotas: dict[str, dict[str, int]] = {}  # The quotas by role. A role without quotas has no entry.
         # This number changes with every change of users and roles, which invalidates the results of earlier checks.
         self.generation = next(_generations)
-        # Login tokens that apply has seen, until member/auth/tokens.py takes them. They are not replicated state.
+        # Tokens of applied logins wait here until member/auth/tokens.py takes them. They are not replicated state.
         self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
         self._changed: set[bytes] = set()
         self._grants: dict[str, Grants] = {}
@@ -153,7 +153,7 @@ class Auth:
         return issued
 
     def take_over(self, other: "Auth") -> None:
-        """Take over `generation` and the `issued` tokens from the Auth of an identical store that this one replaces."""
+        """Copy the unreplicated fields from `other`. Call it when this store replaces one with the same content."""
         self.issued = other.issued
         self.generation = other.generation
 

@@ -28,7 +28,8 @@ LEASES: Final = 5
 
 TABLE_NAMES: Final = (b"meta", b"head", b"log", b"past", b"sessions", b"leases")
 
-# LMDB accepts keys of at most 511 bytes. So long keys whose first 480 bytes are equal share one record (long_keys.py).
+# LMDB accepts keys of at most 511 bytes. So a long key is stored under its first 480 bytes, in one record with all
+# other keys that start with those bytes (long_keys.py).
 SHARED_KEY_BYTES: Final = 480
 
 Item: TypeAlias = tuple[bytes, bytes]

@@ -101,7 +101,7 @@ class LmdbKeyspace:
 
     def __init__(self, path: str, map_bytes: int, *, read_only: bool = False, can_redo: CanRedo | None = None) -> None:
         self.path = path
-        # These locks are acquired in this order. `close` takes all of them, because it unmaps the file.
+        # These locks are acquired from left to right. `close` takes all of them, because it unmaps the file.
         self._copying, self._checking, self._committing = Lock(), Lock(), Lock()
         self._copy_file: int | None = None  # The descriptor of the target file while a copy is being written.
         self._copy_lock = Lock()
@@ -119,7 +119,7 @@ class LmdbKeyspace:
         self._writes_before_round = 0  # The value of `_foreign_writes` when the scrub last started from page 0.
         # True while the scrub may have loaded pages into the page cache that it has not verified yet.
         self._is_scrubbing = False
-        # The cached result of `used_bytes`, which is called on every tick. It is valid until the next `renew`.
+        # The result of `used_bytes` is cached until the next `renew`, because that method is called on every tick.
         self._used_bytes: int | None = None
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
         existed = os.path.exists(path)
@@ -219,8 +219,8 @@ class LmdbKeyspace:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
             return  # The file was just closed, because another store replaces this one.
-        # The commit thread ends the idle period before it writes. So if the same period is still current, the new
-        # modification time does not come from a commit.
+        # The commit thread resets `_idle` before it writes. So if `_idle` is still the same object, a new modification
+        # time comes from another program and not from a commit.
         if written_ns == idle.written_ns or self._idle is not idle:
             return
         if self._foreign_writes == self._compared_writes:
@@ -231,13 +231,13 @@ class LmdbKeyspace:
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
         """Verify the checksums of the pages that the last read used, if they may be damaged. Raises Corruption.
 
-        They may be damaged if the read went to the disk, if another program has written to the file, or if the scrub is
-        reading pages into memory. Otherwise the pages were verified earlier, and the scrub will verify them again. See
-        `read_between` for the arguments.
+        They may be damaged if the read went to the disk, if another program has written to the file, or if the scrub
+        (the background check of all pages) is loading pages that it has not verified yet. Otherwise the pages were
+        verified earlier, and the scrub will verify them again. See `read_between` for the arguments.
         """
         self._notice_foreign_writes()
-        # A read-only file such as a backup has no page checksums. It may also be read on a system without
-        # RUSAGE_THREAD.
+        # A read-only file such as a backup has no page checksums. The early return also lets such a file be read on
+        # systems that lack RUSAGE_THREAD, which is used below.
         if self._sums is None:
             return
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
@@ -286,8 +286,8 @@ class LmdbKeyspace:
         cursor = self._cursor(table)
         if not cursor.set_range(start[:SHARED_KEY_BYTES]):
             return found, None
-        # The fast path reads the keys in bulk, which is several times faster. It gives up at the first record that long
-        # keys share (long_keys.py).
+        # The fast path reads the keys in bulk, which is several times faster. It gives up when it meets a bucket, a
+        # record that holds all long keys with the same prefix (long_keys.py).
         names_left = cursor.iternext(keys=True, values=False)
         piece_max = min(_FIRST_KEYS, items_max + 1)
         while piece := list(islice(names_left, piece_max)):
@@ -396,8 +396,8 @@ class LmdbKeyspace:
                     self._writes_before_round = self._foreign_writes
                     with self._committing:
                         sums.check_metas()
-                # The flag makes reads verify their pages. It stays set if damage is found, because reads are still
-                # answered until the member stops.
+                # While this flag is set, reads verify the pages that they use. It stays set if damage is found, because
+                # the member still answers reads until it has stopped.
                 self._is_scrubbing = True
                 if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
                     # A mismatch is not always damage: one commit may have freed the page meanwhile, and the next may
@@ -455,9 +455,10 @@ class LmdbKeyspace:
             raise disk_error(error, path) from error
 
     def stop_copying(self) -> None:
-        """Cancel a copy that another thread is writing. It fails with OSError (ECANCELED). Thread-safe.
+        """Cancel a running `copy` in another thread, which then raises OSError (ECANCELED). Thread-safe.
 
-        LMDB cannot cancel a copy, but it stops when the disk is full. So the target is replaced by /dev/full.
+        LMDB cannot cancel a copy, but it stops when the disk is full. So the target's descriptor is redirected to
+        /dev/full.
         """
         with self._copy_lock:
             if self._copy_file is not None:
@@ -598,8 +599,8 @@ def _convert(path: str) -> None:
     copy_path = path + ".tmp"
     Path(copy_path).unlink(missing_ok=True)
     try:
-        # The copy can be larger than the source, although its pages are filled completely: a value that fits into a
-        # page in one format may need another page in the other. So the map has twice the source's size.
+        # The converted copy can be larger than the source: a value that fits into a page in one LMDB format may need an
+        # extra page in the other. So the copy's memory map has twice the source's size.
         copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
         with (
             _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
@@ -640,7 +641,7 @@ def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
 
 
 def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
-    """The items of a cursor from `start` on. A record that long keys share (long_keys.py) yields one item per key.
+    """The items of a cursor from `start` on. A record that holds several long keys yields one item for each of them.
 
     The cursor must have been set to the first SHARED_KEY_BYTES of `start`.
     """
@@ -736,7 +737,7 @@ def disk_error(error: Exception, path: str) -> NoSpace | DiskFailure:
 
 
 def _what_is_missing(error: Exception, path: str) -> str:
-    """A description of the resource that is temporarily exhausted. Empty if there is none: the disk has failed."""
+    """Describe the exhausted resource (such as disk space) that caused the error. Empty if the disk has failed."""
     text = str(error)
     if isinstance(error, lmdb.MapFullError):
         return "it has reached map_bytes"

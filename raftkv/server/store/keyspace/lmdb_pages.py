@@ -19,9 +19,10 @@ MAGIC: Final = 0xBEEFC0DE
 # LMDB uses the page size of the machine on which it creates a file.
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 
-# A page header has: number, padding, flags, end of the pointers, start of the nodes. A meta page has: magic, version,
-# address, size of the map, two trees, last page, transaction. A tree record has: padding, flags, depth, branch, leaf
-# and overflow pages, entries, root.
+# These structs mirror LMDB's.
+# _PAGE, a page header: page number, padding, flags, end of the array of node offsets, start of the nodes.
+# _META, a meta page: magic, version, map address, map size, two tree records, last page number, transaction number.
+# _TREE, a tree record: padding, flags, depth, counts of branch, leaf and overflow pages, count of entries, root page.
 _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
@@ -133,7 +134,7 @@ def changed_pages(old: Trees, new: Trees, read: ReadPage) -> tuple[set[int], set
 def _compare(old: Tree, new: Tree, read: ReadPage, gone: set[int], added: set[int]) -> None:
     """Compare two trees level by level from the top, and add the differing pages to `gone` and `added`.
 
-    The levels are counted from the leaves, because a new root may be above the old one.
+    The levels are counted from the leaves, because the two trees may differ in depth.
     """
     only_old: set[int] = set()
     only_new: set[int] = set()

@@ -31,8 +31,9 @@ def prepare_lock_file(store_path: str) -> None:
 def remove_lock_file(store_path: str) -> None:
     """Delete the lock file, because the store file that it belongs to is replaced by another.
 
-    While another process has the old store open, LMDB takes the newest transaction from the lock file, and would read
-    the wrong state of the new store. That process keeps using the deleted store file and lock file, which match.
+    The lock file holds the number of the newest transaction, and is not reset while another process has the old store
+    open. With that number, LMDB would read the wrong state of the new store. The other process is not harmed: it keeps
+    using the deleted store file and the deleted lock file.
     """
     path = store_path + LOCK_SUFFIX
     _unlink(_target_of(path))

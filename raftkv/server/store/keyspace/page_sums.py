@@ -4,14 +4,14 @@ They are in a file beside the store, `store.lmdb-sums`: a sequence of records (f
 two meta pages, the pages that the commit replaced, and the new ones with their checksums. The file is rewritten when it
 has grown large.
 
-When the store is opened, its meta pages say how it relates to the last frame:
+When the store is opened, its two meta pages are compared with the copies in the last frame:
 
 - They are the same: all pages must match their checksums.
-- One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before
-  are all still there and are checked. The new pages cannot be checked, so the commit is undone if the log can replay
-  it. Otherwise the new pages get their checksums now.
-- Neither is known: the file is another one, or was used by a version without checksums, or the frames are
-  damaged. All pages get checksums now, with a warning.
+- One is from the next commit: the process ended before it wrote that commit's frame. The pages of the previous state
+  still exist and are checked. The new pages cannot be checked, so the commit is undone if the Raft log can replay it.
+  Otherwise the new pages get their checksums now.
+- Both differ: the store's file was replaced, or a release without checksums wrote to it, or the frames are damaged. All
+  pages get checksums now, with a warning.
 - Anything else is damage.
 
 A commit copies the unchanged part of each page that it replaces. So the replaced pages are checked as well: otherwise
@@ -87,8 +87,9 @@ class PageSums:
         """Check the whole file, which no process is changing. Raises Corruption, OSError.
 
         `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
-        once in 130,000 cases. If the process ended before it saved the last commit's checksums, `can_redo` says whether
-        that commit can be undone and replayed from the Raft log.
+        once in 130,000 cases.
+        `can_redo`: says whether the last commit can be undone and replayed from the Raft log. It is called if the
+        process ended before it saved that commit's checksums.
         """
         self._flips_back = flips_back
         self.repaired_pages = 0
@@ -199,7 +200,7 @@ class PageSums:
     # Opening.
 
     def _find_page_bytes(self) -> int:
-        """The page size of the file, from its second meta page. LMDB uses that of the machine that created the file."""
+        """The page size, read from the second meta page. A file keeps the page size of the machine that created it."""
         size = mmap.PAGESIZE
         for candidate in (size, *PAGE_SIZES):
             meta = read_meta(os.pread(self.file, META_BYTES, candidate))
@@ -210,8 +211,8 @@ class PageSums:
     def _check_sizes(self) -> None:
         """Check the page size and the last page number in both meta pages. Raises Corruption.
 
-        LMDB maps the file by these values, and wrong ones can crash the process. They need a check of their own,
-        because the checksum file may have no copy of a meta page.
+        LMDB maps the file by these values, and wrong ones can crash the process. Comparing the meta pages with their
+        copies in the checksum file is not enough, because a copy may be missing.
         """
         for meta in filter(None, map(read_meta, self._metas)):
             if meta.page_bytes != self._page_bytes or meta.last_page >= _PAGES_MAX:
@@ -231,11 +232,12 @@ class PageSums:
         self._map_all()
         # If the meta pages differ from the saved ones, the process ended before it saved the last commit's checksums.
         # That commit may have copied damaged data into its new pages, so it is undone and replayed from the Raft log.
-        # The undo precedes the repair: after a crash between the two, the damage must still be detectable.
+        # Damaged pages are repaired only after the undo. Otherwise a crash in between would keep the commit but remove
+        # the evidence that it copied damaged data.
         if metas != self._metas and (repaired or self._may_undo(metas, can_redo)):
             log.info("the last commit of %s has no checksums: its entries are applied again", self._path)
-            # If another program keeps LMDB's lock file open, that file still names the undone commit as the newest.
-            # LMDB would use that number, so the file is deleted.
+            # LMDB's lock file holds the number of the newest commit, and is not reset while another program has it
+            # open. The lock file is deleted so that LMDB does not use the number of the undone commit.
             remove_lock_file(self._path)
             for page, known in enumerate(self._metas):
                 self._write(known, page)
@@ -250,9 +252,9 @@ class PageSums:
     def _check_next_commit(self, metas: tuple[bytes, bytes]) -> None:
         """Check that the meta page of a commit without saved checksums is plausible. Raises Corruption.
 
-        The checksum file has no copy of that page. So its content is checked instead. It must lead to all tables,
-        because no commit removes one. Its root page must not be listed as free: a free root page would be left over
-        from an earlier commit.
+        The checksum file has no copy of that page to compare with. So two things are checked instead. All tables must
+        be reachable from the page, because no commit removes a table. The root page that it names must not be listed as
+        free, because such a root would be left over from an earlier commit.
         """
         old, new = self._newest(self._metas), self._newest(metas)
         if new.flags != old.flags:
@@ -279,7 +281,10 @@ class PageSums:
         return find_small_value(trees.get(table, Tree()), key, lambda number: self._read(number, 1))
 
     def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
-        """Whether both meta pages differ from their saved copies. Raises Corruption if one of them is damaged."""
+        """Whether both meta pages differ from their saved copies, which makes the saved checksums unusable.
+
+        Raises Corruption if only one differs, unless a further commit explains that.
+        """
         known = [_transaction(meta) for meta in self._metas]
         newest = int(known[1] > known[0])
         older = 1 - newest
@@ -287,8 +292,8 @@ class PageSums:
             if metas[older] == self._metas[older]:
                 raise damage(self._path, "its newest meta page was changed", newest * self._page_bytes)
             return True
-        # One more commit may have overwritten the older page. The page then has the next transaction number and
-        # different trees. Any other change is damage.
+        # A commit whose checksums were not saved may have overwritten the older meta page. That page then has the next
+        # transaction number and different trees. Any other change is damage.
         is_next = _transaction(metas[older]) == known[newest] + 1
         is_same = metas[older][:-_TRANSACTION_BYTES] == self._metas[older][:-_TRANSACTION_BYTES]
         if metas[older] != self._metas[older] and (is_same or not is_next):
@@ -296,7 +301,7 @@ class PageSums:
         return False
 
     def _repaired_pages(self) -> dict[int, bytes]:
-        """The right content of all damaged pages. Raises Corruption if one cannot, or must not, be repaired."""
+        """The repaired content of the damaged pages. Raises Corruption if a repair is impossible or not enabled."""
         repaired: dict[int, bytes] = {}
         page = self.damaged_page(self._sums)
         while page is not None:
@@ -367,8 +372,8 @@ class PageSums:
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
-            # `_replaced` is filled before `_apply` clears these checksums, so that a concurrent `check_between` always
-            # finds them.
+            # `_replaced` is filled before `_apply` clears these checksums in `_sums`. So a concurrent `check_between`
+            # always finds them in one of the two.
             self._replaced = dict(zip(replaced, checksums, strict=True))
             sums = self._compute(numbers)
         self._apply(replaced, numbers, sums)
@@ -485,7 +490,7 @@ def _transaction(meta_page: bytes) -> int:
 
 
 def remove_sums(store_path: str) -> None:
-    """Delete the checksum file. Call it before another file replaces a closed store: that file gets new checksums."""
+    """Delete the checksum file. Call it before replacing a closed store's file, which the checksums describe."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(store_path + SUMS_SUFFIX)
 

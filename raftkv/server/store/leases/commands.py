@@ -75,7 +75,7 @@ def revoke(state: "State", command: Command) -> Steps[Answer]:
 
 
 def expire(state: "State", command: Command) -> Steps[Answer]:
-    """EXPIRE_LEASES: delete leases with their keys, at one revision each.
+    """EXPIRE_LEASES: delete leases with their keys. The keys of each lease are deleted in a revision of their own.
 
     Stops at the limit of keys that one command may delete.
     """

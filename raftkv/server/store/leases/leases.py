@@ -35,9 +35,9 @@ LOST_KEYS_MAX: Final = 100_000  # `Leases.lost_keys` keeps only this many of the
 class Lease:
     """One lease.
 
-    `keys`: the attached keys. `remaining_ms`: the time that a new leader grants it, from the start of its leadership.
-    `user`: the user it was granted to, or "". The user survives a restart only if `stores_user` is set.
-    `is_restored`: it was granted before a restore or a recovery, which may have lost some of its keys.
+    `keys`: the attached keys. `remaining_ms`: how long the lease lives after a new leader takes over, unless renewed.
+    `user`: the user it was granted to, or "". This field survives a restart only if `stores_user` is set.
+    `is_restored`: the lease is older than a restore or recovery of the cluster, which may have lost some of its keys.
     """
 
     __slots__ = ("is_restored", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
@@ -154,9 +154,9 @@ class Leases:
         return granted_or_ended
 
     def take_over(self, other: "Leases") -> None:
-        """Take over from the Leases of another store with the same state.
+        """Take over the pending notifications of `other`, when this store replaces one with the same content.
 
-        The changes that the Lessor has not read yet move here, and so do the unread `lost_keys`.
+        These are the grants and ends that the Lessor has not read yet, and the unread `lost_keys`.
         """
         self.granted_or_ended = other.granted_or_ended
         self.lost_keys = other.lost_keys
@@ -209,8 +209,8 @@ class Leases:
         self._note_attachment(_ID.pack(lease_id) + key, False)
 
     def _note_attachment(self, name: bytes, attached: bool) -> None:
-        # Attach and detach alternate, so a second change since the last commit cancels the first. Most keys of locks
-        # and job claims are that short-lived, and add nothing to the commit.
+        # A key is attached and detached alternately, so a second change since the last commit cancels the first. Most
+        # keys of locks and job claims come and go between two commits, and so cause no write.
         if self._attachments_changed.pop(name, None) is None:
             self._attachments_changed[name] = attached
 
