@@ -59,7 +59,8 @@ class QuotaUse:
         """
         mvcc = self._mvcc
         if self.uncounted and not mvcc.is_applying:
-            size = self.uncounted.pop(0)  # The roles take turns, so that a small role does not wait for a large one.
+            # The roles are scanned round-robin, so that one with many keys does not delay the others.
+            size = self.uncounted.pop(0)
             size.step(lambda start, end: mvcc.scan(start, end, None, KEYS_PER_STEP))
             if size.resume is not None:
                 self.uncounted.append(size)
@@ -69,7 +70,7 @@ class QuotaUse:
         return self._roles_of.get(user, ())
 
     def used(self, role: str, kind: str) -> int:
-        """A role's usage of one of its quotas. While its keys are being counted, this is the bytes found so far."""
+        """A role's usage of one quota. Its usage in bytes is incomplete until `step` has scanned all its keys."""
         return self._sizes[role].size_bytes if kind == QUOTA_BYTES else self._tallies[kind].by_role.get(role, 0)
 
     def covers(self, role: str, key: bytes) -> bool:

@@ -18,7 +18,7 @@ from raftkv.wire.commands import FAILED, Answer
 from raftkv.wire.settings import Settings
 
 SMALL_ANSWER_BYTES: Final = 64  # answers up to this size contain no keys and values, and are never dropped
-FAILURE_BYTES: Final = 256  # Every failure counts with this size (see `answer_bytes`).
+FAILURE_BYTES: Final = 256  # An error answer counts as this many bytes, whatever its real size (see `answer_bytes`).
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
@@ -124,7 +124,7 @@ class Sessions:
     def __init__(self) -> None:
         self.by_id: OrderedDict[bytes, StoredSession] = OrderedDict()
         self.by_user = Tally()
-        self._dirty: set[bytes] = set()  # changed since the last `take_changes`, including expired ones
+        self._dirty: set[bytes] = set()  # The sessions that have changed or expired since the last `take_changes`.
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -210,7 +210,7 @@ def pack_sessions(changed: list[tuple[bytes, SessionState]]) -> Iterator[Item]:
 
 
 def answer_bytes(answer: Answer, pack: Callable[[Any], bytes] = _pack) -> int:
-    """The size of an answer that counts towards the limit. It must be the same on every member.
+    """How much an answer counts towards its session's limit on stored answers. All members must agree on it.
 
     The message of a failure may be worded differently in two versions. So the size of a failure is a constant:
     otherwise two members could drop different answers.

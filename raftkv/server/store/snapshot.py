@@ -179,7 +179,7 @@ class SnapshotReceiver:
 
 
 class InstallDisk(Protocol):
-    """The disk operations of an installation. Tests simulate a crash between any two of them."""
+    """The disk operations that install a snapshot. Tests simulate a crash between any two of them."""
 
     def sync_file(self, path: str) -> None: ...
 

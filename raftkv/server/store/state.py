@@ -19,7 +19,8 @@ from raftkv.wire.validate import plain_value_bytes_max
 class State:
     """Everything that is replicated.
 
-    `effects` collects the packed changes other than key events (`mvcc.events`). The store's checksum covers both.
+    `mvcc.events` collects the current entry's changes to keys, and `effects` its other changes in serialized form. The
+    store's checksum covers both.
 
     `index` and `term` are those of the entry that is being applied. New lease ids are derived from these two, and
     `ids_drawn` counts the ids derived so far. While `auth_enabled` is set, `access` checks every command of a client.

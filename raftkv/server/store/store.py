@@ -57,11 +57,10 @@ _RELEASED_PER_ENTRY: Final = 1024
 # New keys in the active overlay (the in-memory layer of uncommitted changes) are sorted once there are this many. That
 # takes about a millisecond.
 _UNSORTED_MAX = 4096
-# An entry's events are passed to the watches without yielding to the event loop if there are at most _STEPS_AT_END *
-# `keys_per_step` of them. That is more than one step of apply handles, but passing an event on is faster than applying
-# it. So most entries never yield.
+# Apply yields to the event loop after changing `keys_per_step` keys. Passing events to the watches is faster, so up to
+# _STEPS_AT_END * `keys_per_step` events are passed without yielding. Most entries therefore never yield.
 _STEPS_AT_END: Final = 4
-_SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
+_SESSION_ITEMS: Final = 64  # Freeing a session's memory takes as long as freeing this many key-value records.
 
 
 class Store:
@@ -139,7 +138,7 @@ class Store:
     def replace(self, other: "Store") -> None:
         """Take over from `other`, which has applied the same entries.
 
-        Watches, waits and ranges continue without interruption.
+        Watches, WAIT requests and range reads in progress continue without interruption.
 
         Afterwards `other` may only be closed and released.
         """
@@ -284,7 +283,8 @@ class Store:
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
         """Whether a pool request belongs to someone other than `user`.
 
-        A request without an owner does so if it has a tenant that is neither the user's name nor one of its roles.
+        If the request records no user, its tenant decides. The request is someone else's if the tenant is set and is
+        neither the user's name nor one of the user's roles.
         """
         request = self._state.pools.requests.get(request_id) if self.auth.enabled else None
         if request is None:
@@ -449,7 +449,10 @@ class Store:
         raise InvalidRequest(f"operation {kind} is not a read")
 
     def queue_cursor(self, command: Command, now_ms: Milliseconds = 0) -> QueueCursor:
-        """Start a POOL_QUEUE or POOL_QUEUE_HEAD, to be used like a `range_cursor`. Raises the same errors as `read`."""
+        """Start listing a pool's queue (POOL_QUEUE or POOL_QUEUE_HEAD).
+
+        Call `step` on the result until it returns True, then `answer()`. Raises the same errors as `read`.
+        """
         state = self._state
         validate(command, state.cluster.settings)
         most = command[3] if command[0] == POOL_QUEUE_HEAD else None
@@ -478,7 +481,7 @@ class Store:
 
     @property
     def keys_scanned(self) -> int:
-        """The number of keys that all ranges have scanned so far. It differs between members."""
+        """The number of keys that all range reads have scanned so far. It differs between members."""
         return self._mvcc.keys_scanned
 
     def ordered_ranges(self) -> list[OrderedRange]:
@@ -495,7 +498,10 @@ class Store:
         return self._mvcc.scan(start, None, None, items_max)
 
     def list_events(self, position: bytes, events_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
-        """The next stored events, even compacted ones, and the position to continue at (None at the end)."""
+        """The events from `position` on, and the position to continue at (None at the end).
+
+        Compacted events are included if they have not been deleted yet.
+        """
         return read_events(self._mvcc, position, events_max, bytes_max)
 
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:

@@ -1,7 +1,7 @@
 """Counts how much of a limited resource each holder (such as a user) has, and whether it has used up its share.
 
-A holder's share is a percentage of what the other holders do not use. So it needs no configuration, one holder alone
-can use most of a limit, and something is always left for the next one.
+A holder's share is a percentage of what the other holders do not use. Shares therefore need no configuration. One
+holder alone can use most of a limit, but something is always left for the next holder.
 """
 
 from typing import Final, Hashable, Mapping, Sequence
@@ -55,7 +55,7 @@ class Tally:
         return max((holder for holder in self._amounts if isinstance(holder, str)), key=self.of, default=None)
 
     def add(self, holder: Hashable, amount: int) -> None:
-        """Add an amount, which may be negative. Anonymous clients and members (None or "") are not counted."""
+        """Add an amount, which may be negative. A holder of None or "" (anonymous, or a member) is not counted."""
         if not holder:
             return
         self.total += amount

@@ -1,7 +1,7 @@
-"""The machines of one pool: which of them have enough for a request, and which one it gets; and when grants end.
+"""Chooses which machine of a pool a request gets, and tracks when the grants on each machine end.
 
-A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. Sets
-of machines are bits (ladder.py), numbered in the order of the names.
+A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. A set
+of machines is an integer with one bit per machine (ladder.py), in the order of their names.
 """
 
 from bisect import bisect_left, insort
@@ -15,7 +15,7 @@ NEVER_MS: Final = 1 << 62
 
 
 class Ends:
-    """The grants with a run limit on one machine, or in a pool without machines, by the time at which they must end."""
+    """The time-limited grants of one machine, sorted by end time. A pool without machines counts as one machine."""
 
     __slots__ = ("_grants", "_sums")
 

@@ -1,7 +1,7 @@
 """The replicated records of pools and requests, and the weight of a request at a given time.
 
-A request waits until it is granted, and is deleted when it is released. All numbers are integers, in milli-points and
-in milliseconds of replicated time, so that every member computes the same order.
+A request waits until it is granted, and is deleted when it is released. Its weight is its priority. Weights are
+computed in whole thousandths and times in whole milliseconds, so that every member computes the same order.
 """
 
 from dataclasses import astuple, dataclass, field, replace
@@ -23,8 +23,8 @@ Demand = dict[str, Amounts]
 class Pool:
     """The capacity and rules of a pool.
 
-    A quota limits what one tenant holds at a time. `*` applies to tenants without their own quota. If the pool has
-    `machines`, its capacity is the sum of theirs, and each request gets one of them.
+    A quota limits what one tenant holds at a time. The quota named `*` applies to tenants without their own. If the
+    pool has `machines`, its capacity is the sum of theirs, and each request gets one of them.
     """
 
     capacity: Amounts
@@ -56,9 +56,9 @@ class Pool:
 class Request:
     """A request for resources of one or more pools, either waiting or granted.
 
-    `token` is the fencing token of the grant, or 0 while the request waits. `notice_ms` is when the end of the grant
-    was announced (0: not yet), and `ends_ms` is when it then ends. `avoid` lists machines that the request gets only if
-    no other one is large enough. `machines` has the granted machine for each pool.
+    `token` is the fencing token of the grant, or 0 while the request waits. `notice_ms` is when the holder was given
+    notice that the grant will end (0: not yet), and `ends_ms` is the time of that end. `avoid` lists machines that the
+    request gets only if no other one is large enough. `machines` has the granted machine for each pool.
     """
 
     id: str
@@ -81,8 +81,8 @@ class Request:
     # The user who made the request. It is empty if authentication was off, or if the store had its oldest format
     # (FIRST_FORMAT).
     user: str = ""
-    # True once the scheduler has moved the request ahead of the order by tenants' fair shares, so that it cannot starve
-    # (rule 7 of schedule.py).
+    # If True, the request comes first in its class, regardless of its tenant's fair share. The scheduler sets this so
+    # that the request cannot starve (rule 7 of schedule.py).
     keeps_turn: bool = False
 
     def pack(self) -> bytes:
@@ -141,7 +141,7 @@ def unpack_request(data: bytes) -> Request:
 
 
 def settings_of(pool: Pool) -> dict[str, Any]:
-    """The settings of a pool as a dict. Settings that are newer than the command POOL_SET are omitted unless set."""
+    """The settings of a pool as a dict. Those that the first version of POOL_SET lacked are omitted unless set."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
     if pool.weight_max is None:
         del settings["weight_max"]
@@ -160,7 +160,8 @@ def weight_milli(request: Request, pools: Mapping[str, Pool], now_ms: Millisecon
     """The request's priority, in thousandths of a point.
 
     It is the sum of the request's own weight, the weight of its class, and points for its age and staleness. Staleness
-    is the time since the request's data was last processed. The client states it, and it grows with the age.
+    is how out of date the data is that the client wants to process. The client gives the initial value, which then
+    grows while the request waits.
     """
     pool = pools.get(main_pool(request))
     if pool is None:
@@ -171,17 +172,17 @@ def weight_milli(request: Request, pools: Mapping[str, Pool], now_ms: Millisecon
 
 
 def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
-    """The weight that a request must reach before it can be granted: the highest threshold of its pools."""
+    """The weight (priority) that a request needs before it can be granted: the highest threshold of its pools."""
     return max((pools[name].threshold for name in request.demand if name in pools), default=0) * MILLI
 
 
 def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
-    """The time between the announcement of a grant's end and that end: the longest `grace_ms` of its pools."""
+    """How long a holder keeps its grant after being told that it will end: the longest `grace_ms` of its pools."""
     return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
 
 
 def eligible_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds | None:
-    """The first time at which the request's growing weight reaches its pools' threshold. None means never.
+    """When the request's weight (priority), which grows with age, reaches the minimum for a grant. None means never.
 
     It does not depend on the current time, so that a restarted member computes the same value.
     """

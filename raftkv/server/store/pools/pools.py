@@ -26,7 +26,8 @@ _SCAN_BYTES: Final = 4 * 1024 * 1024
 class Pools:
     """All pools and requests.
 
-    `seen`: number of events of the current entry that `sync` has processed. `dirty`: the scheduler must run.
+    `seen` counts the key events of the current log entry that `sync` has processed. `dirty` means that the scheduler
+    must run.
     """
 
     __slots__ = ("_changed", "_effects", "counts", "deadline_ms", "dirty", "overwritten", "pools", "requests", "seen")

@@ -121,8 +121,8 @@ def _waiting_rows(
         ranked = set(numbers(line.ranked))
         shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
         turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
-    seen = dict.fromkeys(decisions, 0)  # For each pool, how many of the requests that the loop has passed want it.
-    # For each pool, the bit set of the passed requests that want it and at least one other pool.
+    seen = dict.fromkeys(decisions, 0)  # For each pool, how many of the requests visited so far want it.
+    # For each pool, the bit set of the requests visited so far that want both it and at least one other pool.
     seen_several = dict.fromkeys(decisions, 0)
     for turn in sorted(turns):
         listed = len(rows)

@@ -1,7 +1,7 @@
-"""The requests of all pools, with the indexes that let the scheduler decide without walking them.
+"""The requests of all pools, with indexes so that the scheduler need not examine every request.
 
-Sets of waiting requests are integers with one bit per request (ladder.py). Each pool has an index (line.py). The
-deadlines are kept here, too.
+Sets of waiting requests are integers with one bit per request (ladder.py). Each pool has an index of its requests
+(line.py). This module also tracks the requests' deadlines, such as their limits on waiting and running.
 """
 
 from heapq import heapify, heappop, heappush
@@ -28,13 +28,17 @@ class Requests:
         self.lines: dict[str, Line] = {name: Line(name, pool) for name, pool in pools.items()}
         self.unsettled: set[str] = set()
         self.settled_by_teams_rules = False
-        self.waiting: dict[int, Request] = {}  # The waiting requests by the number of their bit.
+        # The waiting requests, by their bit position in sets of requests (`Bits`).
+        self.waiting: dict[int, Request] = {}
         self.number_of: dict[str, int] = {}
         self.by_age = Ladder()
-        self.by_run = Ladder()  # The waiting requests with a run limit, sorted by that limit plus the grace period.
+        # The waiting requests with a run limit, sorted by the longest time that they may hold a grant (`max_run_ms`
+        # plus `grace_ms`).
+        self.by_run = Ladder()
         self.in_several: Bits = 0  # The waiting requests that want more than one pool.
         self._numbers: Bits = 0
-        # The requests whose weight is below their pools' threshold, sorted by the time at which they reach it.
+        # The requests whose weight (priority) is still below the minimum for a grant, `Pool.threshold`. Weight can grow
+        # with age, and they are sorted by the time at which it reaches that minimum.
         self._early = Ladder()
         self._unable: Bits = 0
         # The next three dicts remember each request's sort key in `_early`, `by_run` and `Line.ends`. The key is needed
@@ -108,7 +112,7 @@ class Requests:
     # For the scheduler.
 
     def advance(self, now_ms: Milliseconds) -> None:
-        """Make the requests eligible whose weight has reached their pools' threshold by `now_ms`."""
+        """Mark a request as eligible if its weight (priority) has grown to the minimum for a grant by `now_ms`."""
         for number in numbers(self._early.below((now_ms + 1,))):
             self._early.remove((self._early_ms.pop(number), number))
             request = self.waiting[number]
@@ -119,12 +123,13 @@ class Requests:
     def able(self) -> Bits:
         """The waiting requests that may be granted once there is room.
 
-        Their weight has reached their pools' threshold, and their demand exceeds no pool's capacity and no whole quota.
+        Their weight (priority) has reached the minimum for a grant, `Pool.threshold`. Their demand would fit the
+        capacity and the tenant's quota of each pool if nothing else were granted.
         """
         return self._numbers & ~(self._unable | self._early.all)
 
     def ever_able(self) -> Bits:
-        """The result of `able`, plus the requests that join it once their growing weight reaches the threshold."""
+        """The waiting requests that may be granted once there is room, now or after their priority has grown enough."""
         return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
 
     def end_ms(self, grant: Request) -> Milliseconds:
@@ -178,7 +183,7 @@ class Requests:
         return sorted(request_id for request_id in due if request_id in self.by_id)
 
     def next_deadline_ms(self, now_ms: Milliseconds) -> Milliseconds | None:
-        """The next time at which a request exceeds its wait or run limit, or its weight reaches the threshold."""
+        """The next time at which a request exceeds its wait or run limit, or gains enough priority to be granted."""
         heap = self._deadlines
         while heap:
             when_ms, request_id = heap[0]

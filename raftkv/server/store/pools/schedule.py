@@ -48,10 +48,11 @@ from raftkv.server.store.pools.requests import Requests
 from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
 
-# Rule 6 uses this limit. All members must make the same grants from the same log, so changing it needs a new store
-# format.
+# A request may not use the spare amount of a resource once this many blocked requests ahead of it want that resource
+# (rule 6 above). Changing the number needs a new store format, because all members must make the same grants.
 BACKFILL_DEPTH = 16
-_MILLI_POINT: Final = HOUR_MS // MILLI  # This is 0.001 points of weight. `Line.place` multiplies weights by HOUR_MS.
+# A request weight (priority) of 0.001 in the unit of the queue's sort keys, which hold weight * HOUR_MS.
+_MILLI_POINT: Final = HOUR_MS // MILLI
 
 
 class Reason(NamedTuple):
@@ -67,8 +68,8 @@ class _Blocked:
     __slots__ = ("counts", "heads", "kept", "wanted")
 
     def __init__(self) -> None:
-        # Each head (the first request to block a machine) with the machines that it blocks. A pool without machines has
-        # one head.
+        # Each entry is a blocked request and the machines that are held back for it. A pool without machines is held
+        # back as a whole: its only entry is the first blocked request, with an empty set of machines.
         self.heads: list[tuple[Request, Bits]] = []
         self.kept: Bits = 0  # All machines that are held back for the requests in `heads`.
         # The total that the blocked requests want. It is used only in a pool without machines.
@@ -82,9 +83,9 @@ def _lends(line: Line) -> bool:
 
 
 class Decision:
-    """One run of the scheduler over pools that are linked by requests for several pools.
+    """One run of the scheduler over a set of linked pools. Two pools are linked if a waiting request wants both.
 
-    It leaves the indexes as it found them.
+    The run only chooses grants: it undoes its own changes to `requests` before it ends.
 
     `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `keeps_turn`, which
     moves them ahead of the fair-share order (rule 7). `is_settled` is true if the passing of time alone cannot lead to
@@ -132,9 +133,9 @@ class Decision:
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
                 self._narrow()
-        # `is_settled` means that the passing of time alone cannot lead to a grant. Time never enables backfill, because
-        # a request that starts later also ends later. But time can reorder the queue, through the rounding of weights
-        # or because pools add weight at different rates.
+        # `is_settled` means that the passing of time alone cannot lead to a grant. Waiting never helps a request to
+        # finish before a blocked one starts (backfill). But time can reorder the queue: priorities grow with age, at
+        # rates that may differ between pools, and the oldest store format rounds them.
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
@@ -180,7 +181,7 @@ class Decision:
     def before(self, line: Line, turn: Item) -> Bits:
         """The requests that come before the sort key `turn`, if nothing is granted.
 
-        Only the requests whose queue position the pool `line` decides (`Line.ranked`) are included.
+        Each request is ordered by just one of its pools. Only those that the pool `line` orders are included.
         """
         primary, share, secondary, *age = turn
         grown = line.slope * self.now_ms
@@ -208,7 +209,8 @@ class Decision:
     def _first_of(self, line: Line) -> Item:
         among, share = self._open & line.ranked, 0
         place = line.order.first(among)
-        # In FIRST_FORMAT weights are rounded, and the oldest request with the highest rounded weight comes first.
+        # The oldest store format (FIRST_FORMAT) rounds the requests' weights (priorities). Among the requests with the
+        # highest rounded weight, the oldest comes first.
         if not self.has_teams:
             grown = line.slope * self.now_ms
             lightest = grown - (grown - place[1]) // _MILLI_POINT * _MILLI_POINT
@@ -235,9 +237,9 @@ class Decision:
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        # In the oldest store format (FIRST_FORMAT), `_find_room` must run even for a request that fits but cannot be
-        # granted. The call may cache a blocked request's start time (`_start_ms`). That time depends on when it is
-        # first computed, and it affects later grants.
+        # In the oldest store format (FIRST_FORMAT), `_find_room` must run for every request that fits, even if it is
+        # known to fail. As a side effect it may cache a blocked request's start time (`_start_ms`). Computing that time
+        # later, after more grants, could give another value and so change which requests are granted.
         if (self._hopeful if self.has_teams else self._fitting) >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
@@ -246,9 +248,9 @@ class Decision:
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
         self._blocked_count += 1
-        # `_narrow` prunes the requests that are still to be examined, but costs more than examining one. If blocking
-        # this request only reduced the resources left for backfill, it would rarely prune anything. In that case it
-        # runs for at most every eighth blocked request.
+        # `_narrow` prunes the requests that are still to be examined, but costs more than examining one. It rarely
+        # prunes anything if this request has only reduced the spare resources that later requests may use. In that case
+        # `_narrow` runs for at most every eighth blocked request.
         return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
     def _fits(self, request: Request) -> bool:
@@ -298,7 +300,7 @@ class Decision:
         return dict(sorted(chosen.items()))
 
     def _start_ms(self, head: Request) -> Milliseconds:
-        """The latest time at which the blocked request `head` fits, if no other request is granted.
+        """The time by which run limits will have freed enough for the blocked request `head`, without new grants.
 
         The time is computed once per decision, from the resources that were free when `head` was blocked. The oldest
         store format (FIRST_FORMAT) uses those that are free when a later request first needs the time.
@@ -544,7 +546,8 @@ def choose_grants(
 ) -> list[Request]:
     """The requests to grant, with their machines, sorted by weight and age.
 
-    Blocked requests that go ahead of the fair-share order from now on (rule 7) are added to `keepers`.
+    `keepers` collects the blocked requests that must be protected from starvation. From now on they come first in their
+    class, regardless of their tenants' fair shares (rule 7 above).
     """
     requests.advance(now_ms)
     if requests.settled_by_teams_rules != (store_format >= TEAMS_FORMAT):
@@ -552,8 +555,8 @@ def choose_grants(
         requests.unsettled.update(requests.lines)
     granted: list[Request] = []
     undecided = set(requests.unsettled)
-    # The order does not matter: each decision covers all pools that are linked by requests for several pools, so the
-    # decisions do not affect each other.
+    # The pools may be taken in any order. Pools that share a waiting request are decided together, so the decisions do
+    # not affect each other.
     while undecided:
         decision = Decision(requests, requests.linked(undecided.pop()), now_ms, store_format)
         names = [line.name for line in decision.lines]

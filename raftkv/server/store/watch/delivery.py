@@ -69,7 +69,7 @@ class WatchHub:
     def attach(self, mvcc: Mvcc, access: Access) -> None:
         """Use this store.
 
-        If it comes from a snapshot, watchers read the events that they have missed from its history.
+        If the store comes from a snapshot, watchers may have missed events. They read those from the store's history.
         """
         assert self._mvcc is None, "no store is attached"
         for watcher in self.watchers:

@@ -1,8 +1,8 @@
 """Server-side waits: a WAIT request is answered once its condition holds, so clients need not poll.
 
-Requests with the same condition share it, because in a large distributed job every process waits for the addresses of
-all processes. The condition keeps the newest record of each of its keys. If it holds at some revision, its waits are
-answered with the records of that revision, even if the next one changes them again.
+Requests with the same condition share one Condition object. There can be many: in a large distributed job, every
+process waits for the same address keys. The object keeps the newest record of each of its keys. If the condition holds
+at some revision, the requests get the records of that revision, even if the next one changes them again.
 """
 
 import heapq
@@ -22,7 +22,7 @@ ENDED_KEPT_MAX: Final = 1_024
 
 
 class WaitAnswer(list[Any]):
-    """The answer to all waits of a condition. A handler caches its encoded form in `encoded`."""
+    """The answer shared by all WAIT requests with the same condition. `encoded` caches its wire encoding."""
 
     encoded = b""
 
