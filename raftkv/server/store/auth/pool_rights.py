@@ -170,7 +170,7 @@ class _Readable(Coverage):
 
 
 class _Writable(Coverage):
-    """The granted write ranges. For the key of a pool request, `PoolGrants.controls` decides instead of the ranges."""
+    """The granted write ranges. A pool request's current key is writable exactly if the user controls the request."""
 
     __slots__ = ("_grants",)
 
