@@ -1,10 +1,10 @@
-"""The leader handles lost workers, time limits and delays in job queues, because all workers may be too busy for it.
+"""Handles failed workers, time limits and delays of job queues on the leader, as all workers may be too busy to do so.
 
-Each claim on a job, time limit, delay or group of delays is a key on a lease (client/recipes/jobs/storage/keys.py).
-When the lease ends by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers
-run the same checks (client/recipes/jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
+A worker's claim on a job is a key on a lease. So are time limits and delays (client/recipes/jobs/storage/keys.py). When
+the lease ends by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers run
+the same checks (client/recipes/jobs/upkeep/settling.py). A scan of a whole queue runs in steps between other work.
 
-Other programs' keys can have the same names, and the member acts with all permissions. So it changes only keys that
+Other programs may use keys that look like a queue's, and this code bypasses permissions. So it changes only keys that
 it has decoded, below a prefix that is known to be a queue (client/recipes/queue_mark.py).
 """
 
@@ -24,7 +24,7 @@ from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.jobs.upkeep.settling import Upkeep
-    from raftkv.server.api.local import LocalApi  # This module imports lmdb, and raftkv.testing must work without lmdb.
+    from raftkv.server.api.local import LocalApi  # It imports lmdb, and raftkv.testing must work without lmdb.
     from raftkv.server.member_client import MemberClient
 
 logger = logging.getLogger("raftkv.daemon.upkeep")
@@ -35,15 +35,16 @@ RETRY_S: Final = 1.0  # The pause after an error, for example on an overloaded l
 CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
-"""The limit on removed jobs of one queue that are checked one by one. Above it, all waiting jobs are scanned."""
+"""If more jobs of a queue are deleted at once, all its waiting jobs are scanned instead of each job's dependents."""
 DAMAGED_RETRY_S: Final = 60.0
 STALL_S: Final = 2.0
-"""A gap between two ticks that is longer than this counts as a stall."""
+"""If two calls of `JobUpkeep.tick` are further apart than this, the process counts as having been stalled."""
 # The pause between the steps of a new leader's first scan, which is less urgent than client requests.
 PAUSE_S: Final = 0.01
 
-# Matches the queue keys that can be on a lease: a worker's claim on a job or an item (c/), a job's time limit (t/),
-# progress limit (p/), delay (d/) and document (j/), and a group of delays (e/). Unrelated keys may match, too.
+# Matches the job queue keys that can be on a lease: a worker's claim (c/), a job's time limit (t/), its deadline for
+# progress (p/), its delay (d/), its record (j/), and a timer shared by delayed jobs (e/). Unrelated keys may match,
+# too.
 _KEY: Final = re.compile(rb".+/(?:(?:c/[^/]+|[tpdj])/|e/raftkv[-.])[^/]+", re.DOTALL)
 # A queue's prefix plus one of these suffixes is a pseudo-key: it is not stored, but is added to LostKeys to request
 # work. It requests the next batch of a scan of the queue's delayed jobs (_DELAYS) or waiting jobs (_WAITING).
@@ -58,7 +59,7 @@ _PERMANENT_ERRORS: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 class Lost(NamedTuple):
     """A key that was deleted with its lease.
 
-    `owner` is the user of the lease. If the lease has no user, it is the prefix of the key's queue.
+    `owner` is the authenticated user who owned the lease. Without such a user, it is the prefix of the key's job queue.
     """
 
     key: bytes
@@ -69,7 +70,10 @@ class Lost(NamedTuple):
 
 
 class LostKeys:
-    """The keys deleted with their lease. They are checked round-robin by owner, so no owner delays the others."""
+    """The keys that were deleted with their lease and still have to be checked.
+
+    They are taken round-robin by owner (a user or a job queue), so an owner with many keys does not delay the others.
+    """
 
     def __init__(self) -> None:
         self._by_owner: OrderedDict[str | bytes, OrderedDict[bytes, Lost]] = OrderedDict()
@@ -79,17 +83,16 @@ class LostKeys:
         return self._count
 
     def add(self, lost: Lost) -> None:
-        """Add a key.
+        """Add a key. If there are then more than KEYS_MAX keys, the oldest key of the same owner may be dropped.
 
-        If the total exceeds KEYS_MAX and the key's owner has more than half of KEYS_MAX / (number of owners), that
-        owner's oldest key is dropped.
+        That happens only if the owner has more than half of an equal share, which is KEYS_MAX / (number of owners).
         """
         keys = self._by_owner.setdefault(lost.owner, OrderedDict())
         self._count += keys.pop(lost.key, None) is None
         keys[lost.key] = lost
         if self._count > KEYS_MAX and len(keys) > KEYS_MAX // (2 * len(self._by_owner)):
-            # With very many owners, even one key is over an owner's limit. The new key is then kept, and the next owner
-            # in round-robin order loses its oldest key instead.
+            # With very many owners, an owner's share of KEYS_MAX is less than one key. An owner's only key is kept
+            # anyway. The next owner in round-robin order loses its oldest key instead.
             is_only_key = len(keys) == 1
             self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
 
@@ -127,8 +130,9 @@ class JobUpkeep:
     Followers remember lost keys for a while, because the leader may fail before it has handled them. A new leader also
     scans, once, each queue that has keys on leases. This finds work that an older version has left unhandled.
 
-    Only queues with `cron` jobs need periodic work. Each has a timer of a few minutes, and the leader's wall clock
-    decides which jobs are due. The timer stops while the leader is stalled, so these queues are checked after a stall.
+    Only queues with `cron` jobs need periodic work. Each has a lease of a few minutes as a timer. The leader's wall
+    clock decides which jobs are due. The timer stops while the leader process is stalled, so these queues are also
+    checked after a stall.
     """
 
     def __init__(self, api: "LocalApi", is_leading: Callable[[], bool]) -> None:
@@ -275,14 +279,15 @@ class JobUpkeep:
         return True
 
     async def _take_step(self, lost: Lost) -> None:
-        """Check a queue's cron jobs, or one batch of its delayed or waiting jobs. The next batch is queued."""
+        """Check a job queue's cron jobs, or one batch of its delayed or waiting jobs. Schedule any next batch."""
         table = _CRON if lost.key.endswith(_CRON) else lost.key[-2:]
         prefix = lost.key.removesuffix(table)
         if (upkeep := await self._upkeep_of(prefix, b"")) is None:
             self._cron_queues.discard(prefix)
             return
         if table == _CRON:
-            # The queue is registered first, so that a stall during the check causes another check (`_note_stall`).
+            # Add the queue before checking it. If the process stalls during the check, `_note_stall` then finds the
+            # queue and schedules another check.
             self._cron_queues.add(prefix)
             await upkeep.check_cron_as_leader(self._pause)
             if not await self._api.view.has_key(prefix + _CRON + b"beacon"):
@@ -290,12 +295,12 @@ class JobUpkeep:
             return
         if table == _WAITING:
             cursor = await upkeep.check_dependencies(lost.cursor)
-            # Queue the next batch of this scan, unless a new scan was queued meanwhile because more jobs were removed.
-            # That scan starts from the beginning.
+            # Schedule the next batch of this scan. But if another scan of this queue was requested meanwhile, keep that
+            # request: it starts from the beginning.
             if cursor and lost not in self._lost:
                 self._lost.add(lost._replace(cursor=cursor))
             return
-        # If `queue_indexed` raises a permanent error, the queue is checked again at this time.
+        # Schedule a retry in advance. It stays in effect only if `queue_indexed` raises, as for a damaged queue.
         self._due[prefix] = self._now() + DAMAGED_RETRY_S
         wait_s = (await upkeep.queue_indexed()).wait_s
         self._due.pop(prefix, None)
@@ -305,7 +310,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """Check the job or item `name` of the queue at `prefix`, after `key` was deleted with its lease."""
+        """Check the job (or plain queue item) `name` under `prefix`, after `key` was deleted with its lease."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
@@ -335,8 +340,8 @@ class JobUpkeep:
                 jobs = list(jobs_of(key)) if _KEY.fullmatch(key) else []
                 found.update(jobs)
                 if len(jobs) == 1 and key.startswith(jobs[0][0] + b"j/"):
-                    # This lease holds finished jobs until they expire. They all belong to one queue, so one key is
-                    # enough.
+                    # The keys on this lease are finished jobs that wait to expire. They all belong to the queue that
+                    # was just found, so the other keys are skipped.
                     break
             if keys_seen >= KEYS_PER_STEP:
                 keys_seen = 0
@@ -350,8 +355,8 @@ class JobUpkeep:
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
         """The object that checks the jobs of the queue at `prefix`, or None if `prefix` is not known to be a queue."""
-        # Each queue has a counter key. It is checked first, so that a member without queues never imports the recipes.
-        # That import is slow, so it runs in a thread.
+        # Every job queue has the counter key `n`. Looking for it first spares a member without queues the import of the
+        # job queue code. That import is slow, so it runs in a thread.
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:

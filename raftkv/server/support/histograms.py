@@ -4,10 +4,10 @@ import time
 from bisect import bisect_left
 from typing import Any, Callable, Final, TypeVar
 
-DISK_BUCKETS: Final = tuple(0.001 * 2**power for power in range(14))  # etcd's: 1 ms to 8.2 s
-ROUND_TRIP_BUCKETS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's: 0.1 ms to 3.3 s
-COPY_BUCKETS: Final = tuple(0.01 * 2**power for power in range(17))  # etcd's: 10 ms to 11 min
-DEFRAGMENT_BUCKETS: Final = tuple(0.1 * 2**power for power in range(13))  # etcd's: 0.1 s to 7 min
+DISK_BUCKETS: Final = tuple(0.001 * 2**power for power in range(14))  # as in etcd: 1 ms to 8.2 s
+ROUND_TRIP_BUCKETS: Final = tuple(0.0001 * 2**power for power in range(16))  # as in etcd: 0.1 ms to 3.3 s
+COPY_BUCKETS: Final = tuple(0.01 * 2**power for power in range(17))  # as in etcd: 10 ms to 11 min
+DEFRAGMENT_BUCKETS: Final = tuple(0.1 * 2**power for power in range(13))  # as in etcd: 0.1 s to 7 min
 SLOW_APPLY_SECONDS: Final = 0.1  # etcd's threshold. It must be one of APPLY_BUCKETS.
 APPLY_BUCKETS: Final[tuple[float, ...]] = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 

@@ -136,7 +136,7 @@ class LogLimiter:
         return True
 
     def _forget(self, now: float) -> None:
-        """Drop expired keys, or all keys if none has expired. Extra log lines are better than unlimited memory."""
+        """Drop expired keys, or all keys if the table is still full. That may repeat log lines, but bounds memory."""
         kept = {key: until for key, until in self._quiet_until.items() if until > now}
         self._quiet_until = kept if len(kept) < self.KEYS_MAX else {}
 

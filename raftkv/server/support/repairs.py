@@ -5,7 +5,7 @@ import os
 import pwd
 from typing import Final
 
-# The advice starts with a check, because a member cannot know whether its directory holds the last copy of the data.
+# The operator is told to check the other members first, because this directory may hold the last copy of the data.
 REPLACE_MEMBER: Final = (
     "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, "
     "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"

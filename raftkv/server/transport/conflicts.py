@@ -19,16 +19,16 @@ logger = logging.getLogger("raftkv.transport.conflicts")
 # A conflict is reported for this long after it was last seen. A conflict that persists is seen again within this time,
 # because the other process reconnects or is restarted.
 FOREIGN_SECONDS: Final = 30.0
-# A member's new connection replaces its old one. If the old connection's host and address (its Origin) connect again
-# within this time, two processes run as that member. The time exceeds the longest reconnect backoff, so a second
-# process is detected. It is shorter than a single process needs to notice a broken connection and reconnect from
-# another address (LinkSettings), so a move is not mistaken for a second process.
+# A member's new connection replaces its old one. If the replaced side (same Origin) reconnects within this time, two
+# processes are running as that member. The time is longer than the longest reconnect backoff, so a second process
+# always reconnects in time. A single process that changes its address needs longer than this to notice the broken
+# connection and reconnect (LinkSettings), so it is not mistaken for two.
 RETURN_SECONDS: Final = 2.0
 
 
 TURNS_MAX: Final = 4
-# A member runs twice on one host if it replaces its own open connection TURNS_MAX times within this time. A single
-# process does that only after a network failure, and less often.
+# If a member replaces its own open connection TURNS_MAX times within this time, two processes on one host are assumed
+# to run as that member. A single process replaces its connection only after a network failure, and less often.
 TURNS_SECONDS: Final = 15.0
 
 
@@ -90,7 +90,7 @@ class Conflicts:
             self._note_turn(hello, origin)
         if connected is None or connected == origin:
             if connected is None and self._copies.get(node_id, (origin, ""))[0] == origin:
-                # The member has no open connection, so any other process that ran as this member has ended.
+                # No process is connected as this member, so a duplicate process has ended. Forget the conflict.
                 self._copies.pop(node_id, None)
                 self._displaced.pop(node_id, None)
             return None
@@ -113,9 +113,10 @@ class Conflicts:
         return None
 
     def _note_turn(self, hello: Hello, origin: Origin) -> None:
-        """Count that a member has reconnected while its connection was open. If that is frequent, it runs twice.
+        """Record that a member reconnected while its connection was still open.
 
-        Two copies with the same machine and configuration cannot be told apart, so neither is refused.
+        If that happens often, two processes run as this member, and an error is reported. Neither is refused: they have
+        the same host and peer address, so they cannot be told apart.
         """
         now, node_id = self._now(), hello.node_id
         turns = [at for at in self._turns.get(node_id, ()) if now - at < TURNS_SECONDS] + [now]

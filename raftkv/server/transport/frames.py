@@ -35,7 +35,9 @@ _CONFIGURATION_MEMBERS_MAX: Final = 1024
 
 @dataclass(slots=True)
 class Hello:
-    """The first message that each side sends. A `cluster_id` of 0 is unknown, and matches every cluster of that name.
+    """The first message that each side sends.
+
+    A `cluster_id` of 0 means that the sender does not know the id yet. Then only the cluster names must match.
 
     `address` is where the sender listens for peers. It may be new to the receiver, because the sender has moved or just
     joined.
@@ -112,8 +114,8 @@ class Layout:
 def _layout(code: int, cls: type[Any], **fields: type[Any]) -> Layout:
     types = (int, *fields.values())
     integers = [position for position, kind in enumerate(types) if kind is int]
-    # attrgetter and itemgetter return a tuple only for two or more names. So a single field is wrapped in a tuple, and
-    # position 0 is listed twice.
+    # attrgetter and itemgetter return a tuple only if they get two or more arguments. So a single field is wrapped in a
+    # tuple by hand, and itemgetter gets position 0 twice.
     getter: Callable[[Any], Any] = attrgetter(*fields)
     values = getter if len(fields) > 1 else lambda message: (getter(message),)
     return Layout(code, cls, tuple(fields), types, values, itemgetter(0, *integers))
@@ -287,7 +289,7 @@ class FrameReader:
         return messages
 
     def _decode_frames(self, chunk: bytes | bytearray, messages: list[PeerMessage]) -> int:
-        """Append the messages of the complete frames in `chunk`; returns their total size."""
+        """Decode the complete frames in `chunk` and append their messages. Returns the number of bytes consumed."""
         position, end = 0, len(chunk)
         with memoryview(chunk) as view:
             while end - position >= _HEADER.size:

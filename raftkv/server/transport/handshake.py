@@ -45,7 +45,7 @@ def read_refusal(frame: Refusal) -> Refused:
     """The inverse of Refused.frame, also for a peer that sends no code."""
     code, _, message = frame.reason.partition(": ")
     if code.isidentifier():
-        # This is a code: no message of a peer that sends no codes begins with a single word and a colon.
+        # The prefix must be a code. Old peers send no code, but their messages never begin with one word and a colon.
         return Refused(code, message)
     message = frame.reason
     for code in (REMOVED, FOUNDED):

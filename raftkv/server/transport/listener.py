@@ -38,7 +38,7 @@ from raftkv.wire.protocol import PREFACE, new_packer
 logger = logging.getLogger("raftkv.transport.listener")
 
 BACKLOG = 128
-TLS_RECORD = b"\x16\x03"  # A TLS handshake starts with these bytes. As a frame length, they would exceed every limit.
+TLS_RECORD = b"\x16\x03"  # A TLS handshake starts with these bytes. No valid peer frame does: it would be too long.
 _LOGGED_REFUSALS_MAX = 1024
 _GOODBYE_DEADLINE_S = 0.5
 _OF_HANDSHAKE: Final = (Hello, Refusal)

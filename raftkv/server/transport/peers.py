@@ -1,6 +1,6 @@
 """The peer transport: one outgoing link per member, and the listener for their connections (listener.py).
 
-The owner (server/member/loop.py) receives message batches and connection events, never from within its own calls.
+Callbacks pass messages and connection events to the owner (server/member/loop.py), never while it calls the transport.
 Messages of one loop iteration share one frame and one write per peer. Log entries are encoded once for all peers.
 
 After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through
@@ -203,7 +203,7 @@ class Link:
             pass
 
     async def _connect(self) -> "LinkConnection":
-        """A connection after its handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
+        """Connect and complete the handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
         # An outdated membership can list two members at one address. Do not connect if another link already has: the
         # peer keeps one connection per member, so the two links would keep disconnecting each other. The peer would
         # then report that this member runs twice.
@@ -554,7 +554,7 @@ class PeerTransport:
     def set_cluster_id(self, cluster_id: int) -> None:
         """Set the cluster id once it is known.
 
-        Connections from other clusters are closed. Peers that refused this member without the id are retried.
+        Connections from other clusters are closed. Peers that refused this member while it had no id are retried.
         """
         assert cluster_id > 0, "a cluster id is positive"
         if cluster_id != self.identity.cluster_id:
@@ -601,7 +601,7 @@ class PeerTransport:
         return None
 
     def advertised_addresses(self) -> dict[NodeId, str]:
-        """The addresses that connected peers announced. For a member that has moved, they are newer than the log."""
+        """The addresses that connected peers announced. They may be newer than the addresses in the Raft log."""
         return {
             node_id: connection.hello.address
             for node_id, connection in self._listener.established.items()
@@ -696,9 +696,9 @@ class PeerTransport:
 
 
 def _report_failure(task: "asyncio.Task[None]") -> None:
-    """A link runs until it is cancelled.
+    """Report a link's task that ended with an exception. That is a bug, because a link runs until it is cancelled.
 
-    Any other end is a bug; the loop's exception handler decides whether the process stops.
+    The event loop's exception handler decides whether the process stops.
     """
     if not task.cancelled() and task.exception() is not None:
         context = {"message": f"{task.get_name()} failed", "exception": task.exception(), "task": task}

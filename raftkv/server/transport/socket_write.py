@@ -20,7 +20,7 @@ def socket_of(transport: asyncio.Transport) -> int:
 
 
 def write_now(transport: asyncio.Transport, descriptor: int, data: bytes) -> None:
-    """Write to an open transport, after the data that it still buffers. The transport reports errors."""
+    """Write directly to the socket if the transport's buffer is empty, else to the transport, which reports errors."""
     if descriptor >= 0 and not transport.is_closing() and not transport.get_write_buffer_size():
         try:
             sent = os.write(descriptor, data)

@@ -125,14 +125,15 @@ class TlsContexts:
         try:
             loaded = self._load()
             # `_refusal` predicts whether the other side would refuse a certificate. It can be wrong, because other
-            # members may use another CA file. So its objection to the new certificates counts only if it accepts the
-            # current ones. In particular, expired certificates are always replaced.
+            # members may use another CA file. So the new certificates are rejected only if the current ones pass the
+            # same check. In particular, expired certificates are always replaced.
             if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
                 self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
                 raise ConfigError(reason)
         except ConfigError as error:
-            # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key
-            # is chowned a moment later, which leaves its mtime unchanged. So retry until the files are usable.
+            # The error may be temporary, so the load is retried even if the files look unchanged. An operator may have
+            # replaced the certificate but not yet the key. Or the key still needs a chown, which does not change its
+            # mtime.
             self.reload_error = error.message
             if stamp != self._failed_stamp:
                 self._failed_stamp = stamp
@@ -146,7 +147,10 @@ class TlsContexts:
         self._check_expiry()
 
     def _refusal_if_expired(self, loaded: Loaded) -> str | None:
-        """Check the expiry of the member's own certificate only: a client may not need the rest of the chain."""
+        """The reason why clients would refuse the member's certificate, if it has expired; otherwise None.
+
+        The rest of the chain is not checked, because a client may not need it.
+        """
         path = self.files.cert_file
         return f"clients would refuse {path}: it has expired" if loaded.own_end < self._wall_clock() else None
 
@@ -211,8 +215,8 @@ def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
     for path in (files.cert_file, files.key_file):
         _read(path)  # If the file is unreadable, this error names it. OpenSSL's error would not.
     try:
-        # The empty password makes an encrypted key fail. Otherwise OpenSSL asks the terminal for it and blocks the
-        # loop.
+        # With an empty password, loading an encrypted key fails. Without one, OpenSSL would prompt for the password on
+        # the terminal and block the event loop.
         context.load_cert_chain(files.cert_file, files.key_file, password="")
     except (ssl.SSLError, OSError) as error:
         raise ConfigError(
@@ -306,8 +310,8 @@ def _address(text: str) -> IPv4Address | IPv6Address | None:
 def abort_handshake(sock: socket.socket) -> None:
     """Make a running TLS handshake fail at once.
 
-    Cancelling it is not enough: asyncio does not close the transport of a handshake that is cancelled in its first
-    iteration.
+    Cancelling it is not enough: asyncio leaves the transport open if the handshake is cancelled during its first
+    event loop iteration.
     """
     try:
         sock.shutdown(socket.SHUT_RDWR)

@@ -20,10 +20,10 @@ from raftkv.server.wal.vote import Vote
 
 def knows_last_vote(files: LogFiles) -> bool:
     """Whether the last term and vote are known, from a record after the last damage or from the file `vote`."""
-    # Normally the file `vote-is-current.tmp` proves that the file `vote` is current. But an older version deletes that
-    # proof at startup, even if it then stops without writing anything. So a no-vote mark (mark.py) counts as proof,
-    # too. The mark is a file of its own, unless version 0.3.0 has moved it into the file `vote`. There it is valid
-    # until a later term is saved.
+    # The file `vote` may be outdated, because version 0.1.0 does not update it. Normally the file `vote-is-current.tmp`
+    # proves that it is current. But an older version deletes that proof at startup, even if it then stops without
+    # writing anything. So a no-vote mark (mark.py), which keeps a member from voting, also counts as proof. Version
+    # 0.3.0 keeps the mark inside the file `vote`; such a mark counts only until a later term is saved.
     is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
@@ -38,8 +38,8 @@ def last_vote(files: LogFiles) -> Vote:
 def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
     """Whether the frames after the last damage contain all entries that are still needed."""
     *earlier, last = files.replay.stretches
-    # The last frames may be left over from an older copy of the log if they end before the applied index, or if their
-    # term is lower than that of earlier frames.
+    # The frames after the last damage may be stale data from an older copy of the log. There are two signs of that:
+    # they end before the applied index, or their term is lower than that of earlier frames.
     is_outdated = last.state.last_index < applied_index or (
         last.knows_vote and any(stretch.state.term > last.state.term for stretch in earlier)
     )
@@ -67,15 +67,19 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # The no-vote mark (mark.py) must be a term in which this member never took part. An earlier start may have set
-        # a mark for the same damage. That mark is reused as long as the member has not saved its term, so repeated
-        # starts do not raise the term further.
+        # The member may not vote until its log has an entry of the term chosen here (mark.py). It must be a term in
+        # which the member never took part. `files.mark` is the term that an earlier start chose, if any. It is chosen
+        # again unless the member has since saved it as its current term, so repeated starts do not keep raising the
+        # term.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 
 
 def _continues(stretch: Stretch, applied_index: Index) -> bool:
-    """Whether these frames leave no entry missing after the applied index, or after the log start if that is later."""
+    """Whether this run of intact frames starts early enough to leave no gap in the log.
+
+    Entries are needed only after the applied index, or after the last compacted index if that is higher.
+    """
     return stretch.base is not None and stretch.base <= max(applied_index, stretch.state.start_index)
 
 
@@ -84,9 +88,9 @@ def _entries_behind(stretch: Stretch, index: Index, term: Term) -> list[Entry]:
     assert stretch.base is not None and stretch.base <= index, "no entry is missing in between"
     position = index - stretch.base
     entries = stretch.entries[position:]
-    # The process may have stopped after installing a snapshot but before the log recorded it. The log then has
-    # conflicting entries, which can never be committed. If the entry at `index` is lost, the only sign of the conflict
-    # is a lower term in the next entry.
+    # The process may have stopped after the store installed a snapshot, but before the log recorded that. The log may
+    # then conflict with the snapshot, and its entries can never be committed. A conflict shows as a different term at
+    # `index`. If the log lacks that entry, the only sign is a next entry with a term below `term`.
     if entries and (stretch.entries[position - 1].term != term if position else entries[0].term < term):
         return []
     return entries

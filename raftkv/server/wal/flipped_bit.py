@@ -1,7 +1,7 @@
 """Repairs a frame of the log in which one bit has flipped. Sans-IO.
 
-In a frame of 16 KiB, other damage is mistaken for a flipped bit in one of 32,000 cases. Long frames therefore have a
-second checksum, which must match after the repair.
+The bit is located with the frame's CRC-32. The longer the frame, the more often other damage looks like a flipped bit:
+at 16 KiB, in one of 32,000 cases. So frames of that size or more have a second checksum, which must match afterwards.
 """
 
 from typing import Final

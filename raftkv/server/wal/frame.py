@@ -1,4 +1,4 @@
-"""The log's format on disk: records, and the frame around those of one sync. Sans-IO; never change or reuse a number.
+"""The log's format on disk. The records of one sync form a frame. Sans-IO. Never change or reuse a kind's number.
 
 A record is a kind byte, fixed little-endian fields, and variable-length data. Kind 0 is padding and ends the frame. A
 frame has one checksum, chained to the previous frame, and is valid as a whole or not at all. A long frame ends with a
@@ -177,7 +177,7 @@ def encode_snapshot(mark: SnapshotMark) -> bytes:
 
 
 def decode_records(body: memoryview) -> Iterator[Record]:
-    """The records of a good frame. Raises ValueError for what this version does not know."""
+    """The records of an intact frame. Raises ValueError for a record that this version does not understand."""
     offset = 0
     while offset < len(body):
         kind = body[offset]
@@ -274,7 +274,8 @@ _PLACE = struct.Struct("<QQ")  # The batch number and the offset, at byte 8 of t
 # A region with fewer non-zero bytes than this holds no frame. Every frame has more than that in its magic, length,
 # batch number, checksum and record kind alone.
 _USED_BYTES_MIN: Final = 8
-# A bad last frame that ends in this many zeros counts as an incomplete write, not as a record that ends in zeros.
+# If the log's last frame is invalid and ends in this many zeros, its write counts as incomplete. Fewer zeros could be
+# part of a record.
 _CUT_BYTES_MIN: Final = 32
 _PADDING = tuple(bytes(-size % ALIGNMENT) for size in range(ALIGNMENT))
 _ZEROS = bytes(64 * 1024)
@@ -301,7 +302,7 @@ def padded(size_bytes: int) -> int:
 
 
 def encode(records: Sequence[bytes], *, batch: int, offset: int, seed: int) -> tuple[bytes, bytes, int]:
-    """Header, padded body and checksum of a frame of these records, to be written at `offset`."""
+    """Encode the records as one log frame, to be written at `offset`. Returns its header, padded body and checksum."""
     body = b"".join(records)
     if len(body) >= LONG_BYTES:
         body += begin_check(-(len(body) + CHECK_BYTES) % ALIGNMENT)
@@ -316,9 +317,9 @@ def encode(records: Sequence[bytes], *, batch: int, offset: int, seed: int) -> t
 
 
 def decode(data: memoryview, offset: int) -> Frame | None:
-    """The frame at `offset`, or None when there is no good one.
+    """The frame at `offset`, or None if there is no intact one.
 
-    Whether it continues a chain is for the caller to check.
+    The caller must check that its batch number and checksum seed follow from the previous frame.
     """
     if offset + HEADER_BYTES > len(data):
         return None
@@ -343,7 +344,7 @@ def end_of(header: bytes, offset: int) -> int | None:
 
 
 def link_of(whole: bytes) -> tuple[int, int]:
-    """The batch number and the seed, which give the frame's place in the checksum chain."""
+    """The frame's batch (sequence) number and its seed, which is the checksum of the previous frame."""
     _, _, batch, _, seed = _PREFIX.unpack_from(whole)
     return batch, seed
 
@@ -361,16 +362,19 @@ def has_right_checksum(whole: bytes) -> bool:
 
 
 def has_no_other_damage(whole: bytes) -> bool:
-    """Whether the second checksum of a long frame matches. Long frames written by version 0.1.0 have none."""
+    """Whether the frame's second checksum matches. A short frame has none, and always passes.
+
+    A long frame written by version 0.1.0 has none either, and fails.
+    """
     return len(whole) < HEADER_BYTES + LONG_BYTES or whole[-8:] == b"%08x" % adler32(memoryview(whole)[HEADER_BYTES:-8])
 
 
 def find_later(data: bytes, offset: int, batch_min: int) -> int | None:
     """Find the first frame at or after `offset` whose batch number is at least `batch_min`, and return its offset.
 
-    The checksum is not verified. Even a damaged frame was begun only after the previous sync had returned, so its
-    header is evidence enough. An old frame that a client stored as a value does not match, because its header has
-    another offset or an earlier batch number.
+    Such a frame proves that the frames before it were synced, because a frame is written only after the previous sync
+    has returned. That holds even if it is damaged, so its checksum is not verified. A copy of a frame inside a client's
+    value does not match, because its header has another offset or an earlier batch number.
     """
     start = offset
     while (start := data.find(MAGIC, start)) >= 0:
@@ -389,13 +393,13 @@ def is_unused(data: bytes, offset: int) -> bool:
 
 
 def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
-    """Whether the bad frame at `offset`, the last of the log, looks like a sync that was not finished."""
+    """Whether the invalid last frame of the log, at `offset`, looks like a torn write rather than later damage."""
     if is_unused(data, offset):
         return True
     end = used_until(data, offset)
     announced = end_of(data[offset : offset + HEADER_BYTES], offset) if offset + HEADER_BYTES <= len(data) else None
-    # An invalid header may cross a sector boundary, with its second sector unwritten. So check at least the whole
-    # header for missing sectors.
+    # The header may be invalid because it spans two sectors and the second was never written. So the search for
+    # unwritten (all-zero) sectors must cover at least the whole header.
     end = max(end, offset + HEADER_BYTES) if announced is None else min(offset + announced, len(data))
     # A failed write leaves the beginning of the frame, followed by zeros. So check whether the last _CUT_BYTES_MIN
     # bytes of the body are zeros, or the whole body if it is shorter.
@@ -405,7 +409,7 @@ def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
 
 
 def lacks_only_sectors(data: bytes, offset: int, whole: bytes, sector_bytes: int) -> bool:
-    """Whether the frame at `offset` differs from `whole` only in sectors that read as zeros."""
+    """Whether the frame at `offset` equals the intact frame `whole`, except for sectors that read as zeros."""
     return all(
         data[first:last] == whole[first - offset : last - offset] or not any(data[first:last])
         for first, last in _sectors(offset, offset + len(whole), sector_bytes)

@@ -13,7 +13,8 @@ from raftkv.server.wal.disk import Disk, File
 from raftkv.server.wal.segment import NEXT_NAME, PROBE_NAME
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-# After creating a file has failed, every n-th call of `could_prepare` may try again. It is called twice a second.
+# After a failure to create a file, only one in this many calls of `could_prepare` tries again. That method is called
+# twice a second.
 _PROBE_EVERY: Final = 10
 
 
@@ -73,9 +74,9 @@ class NextSegment:
         free_bytes = self._free_bytes()
         if free_bytes < size_bytes or free_bytes > self._free_bytes_refused:
             return free_bytes >= size_bytes
-        # A disk quota or the limit on open files can refuse a file although the file system has room. Only creating a
-        # file shows when that is over. The log creates none while writes are refused, so this method tries now and
-        # then.
+        # Creating a file can fail although the file system has room, because of a quota or the limit on open files.
+        # Only another attempt shows whether that has changed. The log makes no attempt while the member refuses writes,
+        # so this method creates a test file now and then.
         self._questions += 1
         if self._questions % _PROBE_EVERY:
             return False

@@ -3,8 +3,8 @@
 `read_log` changes nothing, so the caller can still decide to stop. `recover` prepares an intact log for writing.
 
 After a process crash, the data that is read may exist only in the page cache. After a failed fsync, the cache even
-marks pages as clean that never reached the disk. Only the sync of the last frame may not have returned. So that frame
-is written again, the torn tail is overwritten with zeros, and both are synced before the log is used.
+marks pages as clean that never reached the disk. This can affect only the last frame (the records of one sync). So that
+frame is written again, the torn tail is overwritten with zeros, and both are synced before the log is used.
 """
 
 from dataclasses import dataclass, field
@@ -38,7 +38,7 @@ class LogFiles:
     copy: Vote | None  # The content of the file `vote`.
     is_copy_current: bool
     mark: Term  # The member may not vote until its log has an entry of this term (mark.py). 0 if it may vote.
-    has_mark_file: bool  # If False, a non-zero `mark` comes from the file `vote`, where version 0.3.0 kept it.
+    has_mark_file: bool  # Whether `mark` is stored in its own file. Version 0.3.0 stored it in the file `vote`.
 
     @property
     def damage(self) -> list[Corruption]:
@@ -59,7 +59,7 @@ class Recovered:
     segments: int = 0  # The number of segment files.
     repaired_frames: int = 0  # The number of frames in which a flipped bit was repaired.
     lacks_before: Term = 0  # The member may not vote until its log has an entry of this term (mark.py).
-    configuration: bytes = b""  # The encoded configuration in effect before the first entry (vote.py).
+    configuration: bytes = b""  # The encoded Raft membership in effect before the log's first entry (vote.py).
     # If set, the log had this damage, and this object holds what remains of it (damage.py).
     damage: Corruption | None = None
 
@@ -112,8 +112,8 @@ def _recorded_newest(disk: Disk, directory: str) -> int:
     """The number in the file `newest`; 0 if it has none."""
     if NEWEST_NAME not in disk.list(directory):
         return 0
-    # The number is written twice, so that a flipped bit is not mistaken for a lost segment. Older versions wrote it
-    # once.
+    # The file holds the newest segment's number twice. Otherwise a flipped bit could raise the number, and segments
+    # would seem to be lost. Older versions wrote it once.
     newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
     return int(newest) if newest.isdigit() and copies in ([], [newest]) else 0
 
@@ -137,8 +137,8 @@ def read_log(disk: Disk, directory: str) -> LogFiles:
         replay.interrupt(corruption(path, 0, f"segment {sequence + 1} after it is missing"))
     replay.finish(join(directory, names[0][1]))
     copy = vote.read(disk, directory)
-    # The file `vote` is written before the log. If the log has a later term, the file is outdated, even if the proof
-    # file (vote.py) exists.
+    # A new term is written to the file `vote` before it is written to the log. So if the log has a later term, the file
+    # is outdated, whatever `vote.is_current` says.
     last_term = max(stretch.state.term for stretch in replay.stretches)
     is_copy_current = copy is not None and copy.term >= last_term and vote.is_current(disk, directory)
     marked = mark.read(disk, directory)
