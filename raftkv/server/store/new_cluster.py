@@ -57,8 +57,9 @@ def reset_to_new_cluster(
     leases = load_leases(keyspace)
     if not keeps_revision:
         state.revision = state.compact_revision = _beyond(max(state.revision, replaced_revision), now_us)
-        # Lease ids are derived from the log index. With the old index, a new lease could get the id of a lease that was
-        # granted after the backup. The holder of that old lease could then renew the new one.
+        # The log index is moved forward too, because lease ids are derived from it. Otherwise a new lease could get the
+        # id of a lease that the old cluster granted after the backup. The holder of that old lease could then renew the
+        # new one.
         state.applied_index = _beyond(state.applied_index, now_us)
         leases.mark_as_restored()
     cluster.reset_to_new_cluster(

@@ -1,6 +1,6 @@
 """RANGE with `min_mod` over a large range. It is answered from the events since `min_mod` if there are few.
 
-This is used only for reads outside the log that do not ask for the count. It returns the same keys as ranges.py.
+This is used only for reads that bypass the Raft log and need no count. It returns the same keys as ranges.py.
 """
 
 from typing import Any, Final, Sequence
@@ -21,7 +21,7 @@ CHANGED_KEYS_MAX: Final = 50_000  # The changed keys are sorted in one step, so 
 
 
 class ChangedCursor(RangeCursor):
-    """A range with `min_mod`.
+    """A range read that wants only the keys modified at or after the revision `min_mod`.
 
     It is not known in advance which is shorter: the range, or the history since `min_mod`. So the cursor reads both
     alternately, and the one that ends first gives the answer.
@@ -51,13 +51,14 @@ class ChangedCursor(RangeCursor):
         if self._since < self._mvcc.compact_revision or len(self._changed) > CHANGED_KEYS_MAX:
             self._event, self._changed = None, set()
             return
-        # Only a put can add a key to the answer. Deletes are skipped, because the end of a single lease can delete more
-        # than CHANGED_KEYS_MAX keys.
+        # Only a put can add a key to the answer, so deletes are skipped. Otherwise one expired lease with many keys
+        # could push `_changed` over its limit, CHANGED_KEYS_MAX.
         puts, self._event = read_puts(self._mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
         start, end = self._next, self._end
         self._changed.update(key for key in map(key_of, puts) if start <= key and (end is None or key < end))
         if self._event is None or revision_of(self._event) > self._revision:
-            # The scan of the range, which alternates with this one, has already read the keys before `start`.
+            # The cursor alternates between reading the history and scanning the range. The scan has already covered the
+            # keys before `start`.
             self._left = sorted((key for key in self._changed if key >= start), reverse=True)
             self._read_changed(self._left)
 

@@ -52,7 +52,7 @@ class Compaction:
         self._unsorted: list[bytes] = []
         self._pieces: list[list[bytes]] = []
         self._order: Iterator[bytes] = iter(())
-        self._position: bytes | None = None  # The position of the next event to remove from its page.
+        self._position: bytes | None = None  # The position in the history of the next event to remove.
         self._start_when_wanted()
 
     def on_durable(self, compact_revision: Revision) -> None:
@@ -96,7 +96,7 @@ class Compaction:
     def take_changes(self) -> list[TableChange]:
         """The changes for the next commit.
 
-        They are returned only once, so the commit must be repeated until it succeeds.
+        They are returned only once, so the caller must retry a failed commit with the same changes.
         """
         buffer, self._buffer, self._buffer_bytes = self._buffer, TableChange(LOG, [], []), 0
         changes = _split_change(buffer)
@@ -116,9 +116,9 @@ class Compaction:
         self._phase, self._at_end = _WALKING, False
         self._resume: bytes | None = b"\0"
         self._encoded = self._key = b""
-        # The PAST record that was visited last. Its last pointer can be removed if the key's next version is at or
-        # before the target revision, which is not known yet. The tuple holds the record, the part of its value before
-        # the pointers, the earlier pointers that are kept, and the last pointer.
+        # The last visited record of the version index (table PAST). It lists pointers to old versions of one key. The
+        # newest of these versions can be removed if the key's next version is at or before the target revision, which
+        # is not known yet. The tuple is (record, header of its value, earlier pointers to keep, last pointer).
         self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
 
     # PAST: find superseded versions.
@@ -135,8 +135,8 @@ class Compaction:
         self._resume = window.resume
         self._at_end = self._resume is None
         if self._resume is None or self._resume[:-POSITION_BYTES] != self._encoded:
-            # The current key has no more PAST records. Whether to keep its last pointer must be decided now, because a
-            # commit before the next step may change the key in HEAD and add PAST records for it.
+            # All old versions of the current key have been visited. Whether to keep the newest of them must be decided
+            # now, because a commit before the next step may overwrite the key and add more old versions.
             self._end_key()
         if self._unsorted:
             self._pieces.append(sorted(self._unsorted))
@@ -147,7 +147,10 @@ class Compaction:
             self._phase = _REWRITING
 
     def _visit(self, item: Item) -> None:
-        """Process one record of the current key. Records and their pointers are sorted, oldest first."""
+        """Decide which old versions in one record of the version index (table PAST) can be removed.
+
+        The records of a key are visited oldest first, and the versions in a record are in that order too.
+        """
         head, pointers = version_index.unpack_pointers(item)
         in_time = bisect_left(pointers, self._through)
         if not in_time:
@@ -164,15 +167,20 @@ class Compaction:
         self._rewrite_record(item, head, kept + pointers[in_time:], len(pointers))
 
     def _end_key(self) -> None:
-        """Finish a key after its last PAST record. Its newest version is in HEAD, or is a tombstone."""
+        """Decide whether to keep the newest of the current key's old versions.
+
+        It is removed if the key's live version (in table HEAD) is at or before the target revision, or if it is a
+        tombstone.
+        """
         if self._undecided is not None:
             record = self._keyspace.get(HEAD, self._key)
             self._decide_last_pointer(superseded=record is not None and record[:POSITION_BYTES] < self._through)
 
     def _decide_last_pointer(self, *, superseded: bool) -> None:
-        """Decide whether to keep the last version that the previous PAST record points to.
+        """Keep or remove the old version whose decision was postponed in `_undecided`.
 
-        A tombstone is dropped, because it is not needed once the older versions are gone.
+        It is removed if `superseded`: the key has a newer version at or before the target revision. A tombstone is
+        removed too, because it is not needed once the older versions are gone.
         """
         if self._undecided is None:
             return
@@ -201,7 +209,8 @@ class Compaction:
         if not kept:
             deletes.append(name)
             return
-        # The key of a PAST record ends with its oldest pointer's position. Removing that pointer changes the key.
+        # The record's key ends with the position of the oldest version that it lists. So removing that version changes
+        # the key.
         new_name = name[:-POSITION_BYTES] + kept[0][:POSITION_BYTES]
         if new_name != name:
             deletes.append(name)
@@ -215,22 +224,24 @@ class Compaction:
             if self._position is None:
                 self._phase = _ENDING
                 self._removed.clear()
-                self._buffer_bytes += 1  # This forces a commit, which removes the pointers and stores the progress.
+                # This forces a commit, which updates the version index (table PAST) and stores the progress.
+                self._buffer_bytes += 1
                 return
             pages_bytes += self._rewrite_page(self._position)
             if pages_bytes >= PAGES_BYTES_PER_STEP or self._buffer_bytes >= CHANGES_BYTES_MAX:
                 return
 
     def _rewrite_page(self, position: bytes) -> int:
-        """Rewrite one page.
+        """Rewrite the page of history events that contains `position`, without the removed events. Returns its size.
 
-        Returns its size. The page keeps its key even if its first event is removed, so it is still found by `floor`.
+        The page keeps its key even if its first event is removed, so `Keyspace.floor` still finds it.
         """
         order, removed = self._order, self._removed
         next_position: bytes | None = position
         page = self._keyspace.floor(LOG, position)
         if page is None:
-            self._position = next(order, None)  # The page was removed before a crash, but its pointers were not.
+            # An earlier compaction removed this event, but the member crashed before the version index was updated.
+            self._position = next(order, None)
             return 0
         name, data = page
         events = unpack_page(data)
@@ -252,7 +263,7 @@ class Compaction:
 
 
 def load_compacted(keyspace: Keyspace) -> Revision:
-    """The revision up to which everything has been removed, durably. -1 if nothing was."""
+    """The revision up to which compaction has durably removed old versions. -1 if it never has."""
     data = keyspace.get(META, COMPACTED_KEY)
     if data is None:
         return -1

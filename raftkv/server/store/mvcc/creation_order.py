@@ -98,10 +98,10 @@ class CreationOrder:
         return added
 
     def _make_room(self) -> None:
-        """Evict the oldest ranges until there is room for a new one.
+        """Evict the oldest ranges from the index until there is room for a new one.
 
-        The longest range is never evicted. Otherwise each new range could force a queue of a million jobs to be read
-        again.
+        The range with the most keys is never evicted. It may be a queue of a million jobs, which would have to be read
+        again after each eviction.
         """
         if len(self._ranges) < RANGES_MAX and self._keys < KEYS_MAX:
             return
@@ -121,7 +121,8 @@ class CreationOrder:
     def created(self, key: bytes, revision: Revision, lease: int = 0) -> None:
         """Note that a key was created at this revision.
 
-        With `entries_only`, call it again when the key gets a lease, because the lease can make it a waiter's key.
+        An index with `entries_only` holds only the keys of a lock's holders and waiters, and recognizes them by their
+        lease. For such an index, call this again when the key gets a lease.
         """
         if self._starts and (ordered := self._range_of(key)) is not None:
             self.add(ordered, key, revision, lease)
@@ -134,7 +135,7 @@ class CreationOrder:
             self._keys += len(ordered)
 
     def _range_of(self, key: bytes) -> OrderedRange | None:
-        """The range that contains this key, if it has already been indexed up to the key."""
+        """The range that contains `key`. None if there is none, or if building its index has not reached `key` yet."""
         position = bisect_right(self._starts, key) - 1
         if position < 0:
             return None

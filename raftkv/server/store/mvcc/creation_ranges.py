@@ -77,7 +77,7 @@ class CreationCursor:
         _, flags, key, range_end, limit, _, order, _, _, _, oldest, newest = self._command
         ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end), bool(flags & ENTRIES_ONLY))
         # A request for an overlapping range may have evicted this range's index. The cursor then falls back to a plain
-        # scan, because two cursors could evict each other's indexes forever.
+        # scan. If it rebuilt the index, two cursors could evict each other's indexes forever.
         is_replaced = self._ordered not in (None, ordered)
         self._ordered = ordered
         # The index is completed even if this request can no longer use it, so that the next request need not scan.

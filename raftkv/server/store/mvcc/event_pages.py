@@ -1,4 +1,4 @@
-"""Pages of the table LOG: many events in one LMDB record, because a put of 100 bytes costs as much as one of 16 KiB.
+"""Pages of the history table LOG. One LMDB record holds many events, as writing 16 KiB costs as much as 100 bytes.
 
 A page consists of a count, the offset of each event, and the events (records.py) in order of position. Its key is the
 position of its first event, and stays the same if compaction removes that event. Members commit at different times, so

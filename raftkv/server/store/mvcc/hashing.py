@@ -40,11 +40,11 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# `hash_piece` reads this many keys at a time. That many records of the job queue fill about PIECE_BYTES, so few keys
-# are read without being hashed.
+# `hash_piece` reads this many keys at a time, until it has PIECE_BYTES of data. This many typical job records are about
+# that size, so few keys are read in vain.
 PIECE_KEYS_READ: Final = 96
-# To hash keys at a past revision, the later events are searched for deletes. These two limits bound that search.
-# Reading this much takes tens of milliseconds.
+# A hash at a past revision must include the keys that were deleted since, so the later events are searched for deletes.
+# These two limits bound that search to tens of milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
 LATER_BYTES_MAX: Final = 32 * 1024 * 1024
 # A `place` says where `hash_piece` starts. It is one of these two bytes, followed by a key or by the position of an
@@ -110,12 +110,12 @@ class ContentHash:
 
 
 def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
-    """Hash one piece: about PIECE_BYTES of keys or events from `place` on. Returns its checksum and the next place.
+    """Hash about PIECE_BYTES of keys or events from the position `place` on. Returns the checksum and next place.
 
     Calls that start at the place FIRST_KEYS hash the keys at the revision. Calls that start at FIRST_EVENTS hash the
     events up to it. After the last key the next place is FIRST_EVENTS, and after the last event it is FIRST_KEYS. Equal
-    data gives the same checksum and next place. Members of different versions compare both, so their computation must
-    never change.
+    data gives the same checksum and next place. Members compare these results even if they run different versions of
+    raftkv, so the computation must never change.
 
     Raises Compacted (`after_compaction` gives the next place), FutureRevision, or Overloaded (retry with a newer
     revision).
@@ -160,20 +160,20 @@ def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
 
 
 def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
-    """Skip the keys from `place` on that were created after `created_after`.
+    """Advance the hashing position `place` past consecutive keys that were created after `created_after`.
 
-    Returns the place after them, and whether more such keys may follow. One call takes a few milliseconds. Raises
+    Returns the new position, and whether more such keys may follow. One call takes a few milliseconds. Raises
     Compacted, FutureRevision.
     """
     check_revision(mvcc, revision)
-    # It does no harm to also skip keys that were deleted after `revision`. So the scan gets an empty list of deleted
-    # keys, which saves the search for them.
+    # A scan at an old revision normally searches for the keys that were deleted since. This function may skip those
+    # keys too, so it passes `()` as the deleted keys and saves that search.
     records, following = mvcc.scan(place[1:] or b"\0", None, revision, HEAD_ITEMS_PER_STEP, ())
     new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
     if following is not None and len(new) == len(records):
         return _KEYS + following, True
-    # Hashing continues right after the last skipped key, not at the next existing key. So the next checksum also
-    # reveals a key between the two that is missing on this member.
+    # Hashing continues right after the last skipped key, not at the next key that this member has. If other members
+    # have a key between the two, their next checksum then differs and reveals it.
     return _KEYS + key_of(new[-1]) + b"\0" if new else place, False
 
 

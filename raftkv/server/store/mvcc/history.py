@@ -1,4 +1,4 @@
-"""Reads events in order from any position that is not compacted, from the overlays and the pages of LOG.
+"""Reads events in order from any position that is not compacted, from memory and from the history table (LOG).
 
 Each call reads a limited number of events, so that the event loop can do other work in between.
 """
@@ -100,9 +100,9 @@ def _first_in_overlays(mvcc: Mvcc) -> Revision:
 def _read_pages(
     mvcc: Mvcc, revision: Revision, sub: int, events_max: int, bytes_max: int
 ) -> tuple[list[bytes], Revision, int]:
-    """Events from the keyspace, and the revision and sub revision to continue at.
+    """Read committed events. Returns them, and the revision and sub revision to continue at.
 
-    After the last event in the keyspace, reading continues at the first revision of the overlays.
+    After the last committed event, reading continues at the first revision that is still only in memory.
     """
     keyspace = mvcc.keyspace
     position = POSITION.pack(revision, sub)
@@ -123,8 +123,8 @@ def _read_pages(
         at: tuple[Revision, int] = _unpack_position(window.resume)
         if found:
             last, last_sub = _unpack_position(found[-1])
-            # A page keeps its key when compaction removes its first event, so the key may be too low to continue at.
-            # Reading always continues after the last event found.
+            # `at` is the key of the next page of events. Compaction removes events without changing a page's key, so
+            # that key may be lower than events that were just read. `max` prevents reading them twice.
             at = max(at, (last, last_sub + 1))
         return found, *at
     return found, _first_in_overlays(mvcc), 0

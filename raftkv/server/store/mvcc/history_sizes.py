@@ -14,7 +14,7 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, revision_of
 
 MARK_BYTES_MIN: Final = 1024
-# A mark records the history's size at one revision. A new one is added whenever the history has grown by 1/128.
+# The history's size is recorded, with the current revision, each time that it has grown by 1/128.
 MARKS_PER_HISTORY: Final = 128
 SAMPLES_MAX = 1024
 SAMPLE_EVENTS_MAX: Final = 128  # At most this many events are read from one sampled revision.
@@ -30,8 +30,8 @@ class HistorySizes:
 
     def __init__(self, mvcc: Mvcc) -> None:
         self._mvcc = mvcc
-        # Revisions in ascending order, each with `Mvcc.history_bytes_added` at that revision. The byte counts are
-        # negative for revisions from before the store was opened.
+        # Pairs of a revision and the history's size at it, oldest first. Sizes are relative to the size when the store
+        # was opened (`Mvcc.history_bytes_added`), so they are negative for earlier revisions.
         self._marks: list[tuple[Revision, int]] = [(mvcc.revision, 0)]
         self.next_mark_bytes = MARK_BYTES_MIN
         self._stride = 1 + (mvcc.revision - self._oldest) // SAMPLES_MAX
@@ -69,7 +69,10 @@ class HistorySizes:
 
     @property
     def uncertain_revision(self) -> Revision:
-        """The newest revision whose history may be underestimated because it was only sampled. 0 if there is none."""
+        """The revision up to which the history's size may be underestimated, or 0 if there is none.
+
+        The size of the history from before the store was opened is only estimated from samples.
+        """
         return self._opened_at if self._has_skipped and self._opened_at > self._oldest else 0
 
     @property

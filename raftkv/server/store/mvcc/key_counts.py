@@ -10,7 +10,8 @@ from typing import Callable, TypeAlias
 
 BOUNDS_MAX = 16_384  # All counts are dropped once requests have added more than this many block boundaries.
 
-# Counts keys from a start up to an end, and returns where to continue (None: at the end).
+# A function that counts some of the keys in [start, end). It returns their number and the key to continue at, or None
+# if it has reached `end`.
 ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]
 
 

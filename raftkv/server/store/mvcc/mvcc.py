@@ -116,8 +116,8 @@ class Mvcc:
         self.frozen: Overlay | None = None
         self.revision = revision
         self.compact_revision = compact_revision
-        # No delete after this revision has been committed to the keyspace. So a scan at this or a later revision need
-        # not search table PAST for deleted keys.
+        # The tables contain no delete that is newer than this revision. So a scan at this or a later revision need not
+        # search the table of old versions (PAST) for deleted keys.
         self._deleted_revision = revision
         self._committed_history_bytes = 0
         self.sub = 0
@@ -151,7 +151,10 @@ class Mvcc:
         self.frozen = None
 
     def is_recent(self, revision: Revision) -> bool:
-        """Whether a scan at `revision` is as fast as a current one: it need not search PAST for deleted keys."""
+        """Whether no delete after `revision` has been committed to the tables yet.
+
+        A scan at `revision` is then as fast as a current one, because it need not search the history for deleted keys.
+        """
         return revision >= self._deleted_revision
 
     def get(self, key: bytes) -> bytes | None:
@@ -165,9 +168,9 @@ class Mvcc:
         return record
 
     def put_all(self, commands: Sequence[Command]) -> range:
-        """Apply plain puts (wire/validate.py), each as a complete command. Returns their revisions.
+        """Apply puts that have no lease and no flags, each as a complete command. Returns their revisions.
 
-        The same as `put_over` and `finish` for each of them, in one loop for speed.
+        This equals calling `put_over` and `finish` for each put, but one loop is faster.
         """
         assert not self.sub, "no other command is in progress"
         active = self.active
@@ -291,7 +294,7 @@ class Mvcc:
         return self._superseded(key, revision)
 
     def is_unused(self, start: bytes, end: bytes | None) -> bool:
-        """Whether the range is empty in the keyspace and has no put or delete in an overlay. Faster than a scan."""
+        """Whether the range has no committed key and no uncommitted put or delete. This is faster than a scan."""
         if self.active.has_key_in(start, end) or (self.frozen is not None and self.frozen.has_key_in(start, end)):
             return False
         return self.keyspace.is_empty(HEAD, start, end)
@@ -320,7 +323,7 @@ class Mvcc:
             newest: dict[bytes, bytes | None] = dict(window.items)
             keys, cut = self._overlay(newest, start, stop, items_max)
             records = [record for key in keys if (record := newest[key]) is not None]
-            # The scan began with deleted keys. They are recorded as a gap, which later scans skip.
+            # The scan began with deleted keys. Their range is recorded as empty, so that later scans skip it.
             if keys and newest[keys[0]] is None:
                 following = key_of(records[0]) if records else cut or window.resume
                 self._indexes().gaps.add(start, following or keys[-1] + b"\0")
@@ -403,7 +406,10 @@ class Mvcc:
         items_max: int,
         cut: bytes | None = None,
     ) -> tuple[list[bytes], bytes | None]:
-        """Update `merged` with the records of both overlays. Returns its sorted keys, and the key to continue at."""
+        """Apply the uncommitted changes in [start, stop) to `merged`, which maps keys to records.
+
+        Returns the sorted keys of `merged`, and the key at which the scan must continue.
+        """
         for layer in (self.frozen, self.active):
             if layer is not None and layer.head:
                 keys, left_out = layer.window(start, stop, items_max)
@@ -438,8 +444,8 @@ class Mvcc:
         newest = self.get(key)
         found: list[tuple[Revision, bytes | None]] = [] if newest is None else [(revision_of(newest), newest)]
         for pointer in self._pointers(key):
-            # Stop after the version that was current at `compact_revision`. Compaction may already have removed older
-            # events although their pointers still exist.
+            # Stop after the version that was current at `compact_revision`. The index may still list older events that
+            # compaction has already removed.
             if len(found) >= events_max or (found and found[-1][0] <= self.compact_revision):
                 break
             found.append((revision_of(pointer), self._event_at(pointer)))
@@ -484,8 +490,8 @@ class Mvcc:
             key, encoded = version_index.decode_item(window.items[0])
             position = encoded + version_index.LAST_POSITION
             if version_index.is_long(encoded):
-                # PAST stores a long key as a prefix plus a hash, so keys with the same prefix are out of order. All of
-                # them are read and sorted.
+                # The table stores a long key as a prefix plus a hash, so keys with the same prefix are out of order.
+                # All of them are read and sorted.
                 group, position = self._past_group(encoded[: version_index.PLAIN_KEY_BYTES])
             else:
                 group = [key]
@@ -498,7 +504,10 @@ class Mvcc:
                     found.append(member)
 
     def _past_group(self, prefix: bytes) -> tuple[list[bytes], bytes]:
-        """All long keys that PAST stores under this truncated prefix, sorted, and the PAST key to continue at."""
+        """The sorted long keys that begin with `prefix` and have old versions, and the table key to continue at.
+
+        The table of old versions (PAST) stores a long key as a prefix plus a hash, so these keys are unsorted there.
+        """
         group: list[bytes] = []
         position = prefix
         while True:

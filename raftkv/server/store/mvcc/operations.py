@@ -61,7 +61,10 @@ def is_one_key(command: Command) -> bool:
 
 
 def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
-    """The response to a RANGE of one key in a transaction, as a RangeCursor gives it, including changes in progress."""
+    """Answer a RANGE of one key inside a transaction. It sees the transaction's earlier writes.
+
+    The response is the same as that of a RangeCursor.
+    """
     flags: int = command[1]
     record = mvcc.get(command[2])
     if record is None:

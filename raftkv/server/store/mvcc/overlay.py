@@ -14,7 +14,7 @@ from raftkv.common.units import Revision
 from raftkv.server.store.mvcc.records import POSITION_BYTES
 
 RECORD_OVERHEAD_BYTES: Final = 300  # The measured memory of one event's dict slots and object headers.
-INDEX_BYTES: Final = 20  # The disk space that one event needs for its offset in a page and its pointer.
+INDEX_BYTES: Final = 20  # The disk space of the index entries that locate one event.
 
 MISSING: Final = b"\0missing"
 """The marker for a key that a layer has no entry for. It is compared by identity. None marks a deleted key."""
@@ -32,7 +32,9 @@ class Overlay:
     def __init__(self) -> None:
         self.head: dict[bytes, bytes | None] = {}
         self.log: list[bytes] = []
-        self.past: dict[bytes, bytes | list[bytes]] = {}  # Most keys have one pointer, which is stored without a list.
+        # For each key, the positions of its old versions in the history. Most keys have only one, which is stored
+        # without a list.
+        self.past: dict[bytes, bytes | list[bytes]] = {}
         self.unsorted: list[bytes] = []  # The keys of `head` that `sort_keys` has not added to `runs` yet.
         # Sorted lists of keys. No key is in two lists, and each list is more than twice as long as the next.
         self.runs: list[list[bytes]] = []
@@ -43,7 +45,7 @@ class Overlay:
 
     @property
     def growth_bytes(self) -> int:
-        """About how many bytes a commit of this layer adds: its events in table LOG, plus the growth of table HEAD."""
+        """About how many bytes a commit of this layer adds to the history (LOG) and to the current keys (HEAD)."""
         events_bytes = self.size_bytes - len(self.log) * (RECORD_OVERHEAD_BYTES - INDEX_BYTES)
         return events_bytes + max(0, events_bytes - self.superseded_bytes)
 
@@ -57,9 +59,9 @@ class Overlay:
         self.size_bytes += len(record) + RECORD_OVERHEAD_BYTES
 
     def supersede(self, key: bytes, pointer: bytes) -> None:
-        """Add a pointer to an older version or a tombstone of a key.
+        """Record where a superseded version or a tombstone of `key` is in the history.
 
-        The pointers of a key are added in ascending order.
+        `pointer` is the position and kind of that event. The pointers of a key are added in ascending order.
         """
         held = self.past.get(key)
         if held is None:
@@ -76,7 +78,7 @@ class Overlay:
         return log[number] if number < len(log) and log[number].startswith(position) else None
 
     def pointers(self, key: bytes) -> list[bytes]:
-        """The pointers to a key's superseded versions and tombstones in this layer, oldest first."""
+        """Where this layer's superseded versions and tombstones of `key` are in the history, oldest first."""
         held = self.past.get(key)
         if held is None:
             return []
@@ -122,7 +124,10 @@ class Overlay:
         return False
 
     def window(self, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
-        """Keys with start <= key < end in order, including deleted ones, and the first one that was left out."""
+        """The changed keys in [start, end), sorted, including deleted ones.
+
+        The second result is the first key that was left out because of `items_max`, or None.
+        """
         self.sort_keys()
         found: list[bytes] = []
         for run in self.runs:

@@ -12,9 +12,9 @@ from raftkv.server.store.mvcc.records import HEADER_BYTES, unpack_header
 Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of the key space
 Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
 
-# A key costs more than its bytes: it needs headers and free space in pages. It is also stored more often than its
-# value, because the tables HEAD and LEASES use it as their key. With these charges, keys of any shape take at most
-# about 3.5 times the space that they are charged for (docs/teams.md).
+# A quota charges each key a fixed overhead, for headers and free space in pages. It also charges the key's bytes
+# several times, because the tables HEAD and LEASES store further copies of the key. Data of any shape then takes at
+# most about 3.5 times the space that it is charged for (docs/teams.md).
 KEY_OVERHEAD_BYTES: Final = 256
 KEY_COPIES: Final = 3
 

@@ -51,7 +51,7 @@ class ReplyBudget:
         self.more = False
 
     def take(self, records: list[bytes]) -> list[bytes]:
-        """The first of `records` that still fit. The first record of an answer always fits."""
+        """The leading `records` that still fit into the answer. An empty answer accepts one record of any size."""
         fit = records[: self._limit - self.count] if self._limit else records
         size = sum(map(len, fit)) + RECORD_COST_BYTES * len(fit)
         if size > self._bytes_left:
@@ -192,10 +192,11 @@ class RangeCursor:
         self._full = self._count_only  # True once no further record can be added to the answer.
         self._more = False
         self._count = 0
-        # True once a step has counted keys beyond the limit. Any further keys are counted with key_counts.py.
+        # True once one step has counted keys beyond the request's limit by scanning them. If the range has even more
+        # keys, its count comes from the cache in key_counts.py.
         self._is_long = False
-        # How much the number of keys in the range has grown since the revision that is read. It covers the events up to
-        # `_position`, and is subtracted from the current count.
+        # A read at an old revision computes its key count as the current count minus `_gained`. `_gained` is the number
+        # of keys created minus those deleted in the range, from that revision up to the event at `_position`.
         self._gained = 0
         self._position = b""
         # With SORT_NONE and a sort target other than the key, etcd reads only the first limit + 1 keys and sorts those
@@ -206,9 +207,9 @@ class RangeCursor:
             self._fetch_max = self._limit + 1
 
     def switch_store(self, mvcc: Mvcc) -> None:
-        """Continue in another store with the same state.
+        """Continue the read in `mvcc`, which replaces the member's store and has the same contents.
 
-        The cursor holds only keys and records, no references into the old store.
+        This is safe because the cursor holds only keys and records, no references into the old store.
         """
         assert mvcc.revision == self._mvcc.revision, "both stores have the same revision"
         self._mvcc = mvcc
@@ -261,8 +262,9 @@ class RangeCursor:
         revision, wanted, covered = None if self._live else self._revision, window, window
         records, self._next = mvcc.scan(self._next, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
-            # The scan met recently deleted keys, as at the head of a queue. Each further scan covers the records that
-            # are still missing, plus as many keys as were skipped so far. This avoids many short scans.
+            # The scan returned too few records, because it met recently deleted keys, as at the front of a queue. More
+            # of them may follow. So the next scan is enlarged by the number of keys skipped so far, which avoids many
+            # short scans.
             window = min(wanted - len(records) + covered - len(records), items_max - covered)
             covered += window
             following, self._next = mvcc.scan(self._next, self._end, revision, window)
@@ -319,8 +321,9 @@ class RangeCursor:
             self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
         if self._budget.more or self._sorter.exhausted:
             if self._budget.more and self._next is not None:
-                # The first record that did not fit is kept too, so that the next merge also stops at it. Otherwise a
-                # shorter record that sorts after it could fit, and the answer would skip a record.
+                # The scan goes on, so these records will be merged again with new ones. The first record that did not
+                # fit the reply is kept, so that the next merge also stops at it. Otherwise a shorter record that sorts
+                # after it could fit, and the answer would skip a record.
                 self._merged.append(records[len(fit)])
             self._is_merging = False
             self._more = self._more or self._budget.more

@@ -1,4 +1,4 @@
-"""A READ_TXN as a cursor.
+"""Executes a read-only transaction (READ_TXN) in steps.
 
 It is not in transactions.py, because that module is compiled. The store holds weak references to cursors, and compiled
 classes do not support them.

@@ -69,7 +69,10 @@ def pack_pointers(key: bytes, pointers: Sequence[bytes]) -> Iterator[Item]:
 
 
 def pack_all_pointers(keys: Sequence[bytes], past: Mapping[bytes, bytes | list[bytes]]) -> list[Item]:
-    """Build the PAST records for all `keys`. `past` maps a key to the pointer, or pointers, to its old versions."""
+    """Build the records of the version index (table PAST) for all `keys`.
+
+    `past` maps a key to the position of its old version in the history, or to a list of such positions.
+    """
     items: list[Item] = []
     for key in keys:
         held = past.get(key)
@@ -88,7 +91,10 @@ def pack_all_pointers(keys: Sequence[bytes], past: Mapping[bytes, bytes | list[b
 
 
 def unpack_pointers(item: Item) -> tuple[bytes, list[bytes]]:
-    """Split the value of a PAST record into its header (the whole key, for a long key) and its pointers."""
+    """Split a record of the version index into its header and its pointers to old versions.
+
+    The header is empty unless the user key is too long for the table's key. It then holds the whole user key.
+    """
     value = item[1]
     start = _U32.size + _U32.unpack_from(value)[0] if is_long(item[0][:-POSITION_BYTES]) else 0
     return value[:start], [value[offset : offset + POINTER_BYTES] for offset in range(start, len(value), POINTER_BYTES)]

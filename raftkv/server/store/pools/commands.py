@@ -70,7 +70,10 @@ def set_pool(state: "State", command: Command) -> Answer:
 
 
 def configure_pool(state: "State", command: Command) -> Answer:
-    """POOL_CONFIGURE: like `set_pool`, but within a setting such as the quotas, only the named entries change."""
+    """POOL_CONFIGURE: change some settings of a pool.
+
+    Unlike `set_pool`, it can change single entries of a setting, such as one tenant's quota, and keep the others.
+    """
     validate(command, state.cluster.settings)
     _, _, name, flags, changes = command
     pool = _pool_to_set(state, name, flags)
@@ -275,10 +278,10 @@ def tick(state: "State", command: Command) -> Answer:
 
 
 def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Revision:
-    """Handle changed keys and passed deadlines, then grant the requests that fit. Returns the revision.
+    """Drop requests whose key was deleted or lost its lease, handle passed deadlines, then grant requests that fit.
 
-    `new_id`, `changed_id`: the request that the current command has added or changed. Its key is written only once,
-    with its final state.
+    Returns the revision. Each request is mirrored by a key in the store. `new_id` or `changed_id` names the request
+    that the current command has added or changed. Its key is written only once, with its final state.
     """
     pools, mvcc = state.pools, state.mvcc
     pools.sync(mvcc.events)
@@ -312,8 +315,8 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
 def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
     """Make the grants and return them.
 
-    The scheduler can move a blocked request ahead of the order by tenants' fair shares, so that it does not starve
-    (`keeps_turn`, rule 7 of schedule.py). It then runs again with the new order.
+    The queue may be ordered by the tenants' fair shares. To keep a blocked request from starving, the scheduler can
+    move it ahead of that order (`keeps_turn`, rule 7 of schedule.py). The scheduler then runs again.
     """
     granted: list[Request] = []
     while True:

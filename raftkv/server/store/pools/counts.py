@@ -18,8 +18,9 @@ def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str 
     of_tenant: list[str | Holder] = [Holder(None, tenant)] if tenant else []
     if user:
         return [user, *of_tenant]
-    # A request without a user is also counted in each of its pools: for its tenant, and in the pool's total. Requests
-    # that have no tenant either get no count across pools, because they may come from unrelated teams.
+    # A request without a user is counted twice in each of its pools: for its tenant, and in the pool's total. If it has
+    # a tenant, it is also counted for that tenant across all pools. Requests without a tenant share no such count,
+    # because they may come from unrelated teams.
     return [*of_tenant, *(Holder(pool, each) for pool in pools for each in (tenant, None))]
 
 

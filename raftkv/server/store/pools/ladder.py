@@ -11,7 +11,8 @@ from operator import itemgetter, or_
 from typing import Any, Callable, Final, Iterable, Iterator, TypeAlias
 
 Bits: TypeAlias = int
-Item: TypeAlias = tuple[Any, ...]  # An item is its sort key, followed by the number of its bit.
+# An item of the index holds its sort key, then the number of the bit that represents it in a bit set.
+Item: TypeAlias = tuple[Any, ...]
 
 BLOCK_ITEMS = 24  # a block is split at twice this size
 _LAST: Final = itemgetter(-1)

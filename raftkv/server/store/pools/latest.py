@@ -24,8 +24,8 @@ from raftkv.server.store.pools.schedule import Decision
 from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
 
 STEPS_MAX = 2_000  # One step examines one request, grant or machine.
-# The number 1 in fixed-point form. A request's load is the fraction that it fills of one machine, of one pool without
-# machines, or of one quota.
+# The number 1 in fixed-point form. It is the scale of a request's load: the fraction of a machine, a pool or a quota
+# that the request occupies.
 _WHOLE: Final = 1 << 40
 
 
@@ -37,7 +37,7 @@ class _Unknown(Exception):
 
 
 class _Planned(NamedTuple):
-    """A request that is ahead in one pool's queue: its latest end, and the machines that it may get."""
+    """A request that is ahead in a pool's queue: the latest time at which it ends, and the machines it may get."""
 
     ends_ms: Milliseconds
     id: str
@@ -46,7 +46,10 @@ class _Planned(NamedTuple):
 
 
 def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str, Any]:
-    """The field `latest_start` of POOL_WHY (wire/pools.py). `before`: the requests now ahead of this one."""
+    """The latest time at which `request` starts, as the field `latest_start` of POOL_WHY (wire/pools.py).
+
+    `before` is the set of requests that are now ahead of it in the queue.
+    """
     requests = decision.requests
     from_ms = eligible_ms(request, requests.pools)
     if from_ms is None or not requests.ever_able() >> requests.number_of[request.id] & 1:
@@ -57,8 +60,8 @@ def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str
         return {"wait_ms": starts_ms - request.submitted_ms, "max_wait_ms": request.max_wait_ms}
     if unlimited is None:
         return {"unknown": TOO_MANY_REQUESTS}
-    # `unlimited` is in other pools than this request, and the user may have no right to see those. So the answer omits
-    # its id.
+    # `unlimited` is the request without a run limit that prevents a bound. If it shares no pool with this request, the
+    # user may have no right to see it, so the answer omits its id.
     if request.demand.keys().isdisjoint(unlimited.demand):
         return {"unknown": NO_RUN_LIMIT}
     return {"unknown": NO_RUN_LIMIT, "waiting" if unlimited.waits else "grant": unlimited.id}
@@ -67,7 +70,8 @@ def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str
 class _Bounds:
     """The upper bounds on the start time of one request.
 
-    `from_ms` is when its weight reaches the pools' threshold, or now if it already has.
+    A request's priority grows while it waits, and a pool may require a minimum priority. `from_ms` is when the request
+    reaches that minimum, or now if it already has.
     """
 
     def __init__(self, decision: Decision, request: Request, before: Bits, from_ms: Milliseconds) -> None:
@@ -119,17 +123,17 @@ class _Bounds:
     def _keeps_place(self) -> bool:
         """Whether the order of the queue up to this request cannot change."""
         lines = self._lines
-        # In the oldest store format (FIRST_FORMAT) the order can change: weights are rounded, and backfill ignores the
-        # end times of grants made in the same run of the scheduler.
+        # With the oldest store format (FIRST_FORMAT), the scheduler does not guarantee the order. It rounds priorities,
+        # and its backfill ignores the end times of the grants that it has just made.
         if not self._has_teams or not self._bit & self._requests.able():
             return False
         if not any(line.pool.share for line in lines):
             return len({line.slope for line in lines if line.ranked}) == 1
         if len(lines) > 1 or self._before or not self._request.keeps_turn:
             return False
-        # `keeps_turn` puts this request ahead of the fair-share order. A request that waits for other machines can get
-        # that flag later, and the heavier of the two then comes first. So this request is sure to stay first only if it
-        # blocks all machines or has the highest weight.
+        # This request was moved ahead of the fair-share order so that it does not starve (`keeps_turn`). A request that
+        # waits for other machines can be moved ahead later too, and the higher priority then wins. So this request is
+        # sure to stay first only if it waits for all machines or has the highest priority.
         return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
 
     def _blocks_all(self, line: Line) -> bool:
@@ -173,8 +177,8 @@ class _Bounds:
         if not self._keeps_place() or self._before & ~requests.able():
             return NEVER_MS
         ahead = self._before.bit_count()
-        # In a pool with machines, each request is compared with all earlier ones that still run. The computation gives
-        # up at once if that would exceed STEPS_MAX.
+        # In a pool with machines, the simulation below compares each request with all earlier ones that still run. Give
+        # up at once if the estimated number of comparisons exceeds STEPS_MAX.
         if any(line.pool.machines and ahead * min(ahead // 2, line.granted) > STEPS_MAX for line in self._lines):
             raise _Unknown
         rivals, queue = self._rivals(), self._listed(self._before | self._bit)
@@ -205,7 +209,7 @@ class _Bounds:
         return now_ms
 
     def _machine_ms(self, line: Line, request: Request, planned: list[_Planned], now_ms: Milliseconds) -> Milliseconds:
-        """The time at which some machine has room, no matter which machines the predecessors get.
+        """The time by which a machine has room for `request`, whichever machines the requests ahead of it get.
 
         The function counts *places*: a machine has one place for each copy of the request that would fit on it. The
         request is sure to fit once there are more places than the requests ahead of it can occupy.
@@ -250,7 +254,7 @@ class _Bounds:
         return NEVER_MS
 
     def _unlimited(self, line: Line, blocked: Request, planned: list[_Planned]) -> Request | None:
-        """A grant or predecessor without a run limit that holds resources which `blocked` needs."""
+        """A grant, or a request ahead in the queue, that has no run limit and takes resources which `blocked` needs."""
         wanted = blocked.demand[line.name]
         among = line.machines.large_enough(wanted, blocked.avoid)
         holders = [one for one in _grants(line) if not one.max_run_ms and _is_on(line, one, among)]
@@ -260,10 +264,10 @@ class _Bounds:
     # The upper bound for any order of the queue.
 
     def _in_any_order(self) -> Milliseconds:
-        """The bound that holds for any order: the sum of the times for which others can keep the request waiting.
+        """An upper bound on the start time that holds for any order of the queue.
 
         The request waits only while its tenant's quota is full, or while the first blocked request in the queue (this
-        one or one ahead of it) does not fit.
+        one or one ahead of it) does not fit. The bound adds up how long each of these conditions can last.
         """
         request, rivals = self._request, self._rivals()
         self._spend(sum(line.granted + (rivals & line.order.all).bit_count() for line in self._lines))
@@ -303,8 +307,9 @@ class _Bounds:
             for resource, amount in one.demand[line.name].items():
                 if resource in capacity:
                     full[resource] = min(full.get(resource, NEVER_MS), capacity[resource] - amount + 1)
-        # `runs` has the remaining run time and the load of each holder. The load is the fraction of a full machine that
-        # the holder occupies, with _WHOLE as 1. So the loads on a full machine add up to at least _WHOLE.
+        # `runs` has the remaining run time and the load of each request in `holders`. Its load is its demand divided by
+        # the usage at which a machine counts as full, scaled so that _WHOLE is 1. So the loads on a full machine add up
+        # to at least _WHOLE.
         runs: list[tuple[Milliseconds, int]] = []
         for one in holders:
             load = 0

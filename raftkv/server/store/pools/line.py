@@ -16,8 +16,9 @@ from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
-# A tenant's share is the fraction of the pool that it uses. It is multiplied by this scale and rounded down to an
-# integer. Different shares stay different: their denominators are below 2**128, so they differ by more than 2**-256.
+# A tenant's share is the fraction of the pool that it uses. Shares are compared as integers: multiplied by this scale
+# and rounded down. Rounding never makes two different shares equal, because fractions with denominators below 2**128
+# differ by more than 2**-256.
 _SHARE_SCALE: Final = 1 << 256
 _BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
@@ -33,7 +34,7 @@ class Tenant:
     def __init__(self) -> None:
         self.waiting: Bits = 0
         self.used: Amounts = {}
-        self.grants: list[tuple[Revision, str, Request]] = []  # in the order in which they were submitted
+        self.grants: list[tuple[Revision, str, Request]] = []  # The grants are sorted by submission of their requests.
         # For each resource, the tenant's first waiting request that is currently over the quota.
         self.holders: dict[str, Item] = {}
         self.share_items: list[Item] = []
@@ -59,7 +60,8 @@ class Line:
         self.over_quota: Bits = 0
         # The requests that wait behind a request of their own tenant that is currently over the quota.
         self.held: Bits = 0
-        self.keeping: Bits = 0  # The requests that go ahead of the fair-share order (`Request.keeps_turn`).
+        # The requests that were moved ahead of the fair-share order so that they do not starve (`Request.keeps_turn`).
+        self.keeping: Bits = 0
         self.shares = Ladder(bits_of=int)  # Each item is (share, tenant, set of requests).
         self.tenants: dict[str, Tenant] = {}
         self.stale: set[str] = set()  # The tenants that `refresh` must update.
@@ -69,7 +71,7 @@ class Line:
         self.used: Amounts = {}
         self.used_on: dict[str, Amounts] = {}
         self.ends: dict[str, Ends] = {}  # The end times of grants by machine. A pool without machines uses NO_MACHINE.
-        # For each machine, the time at which its first grant must end. The list is sorted by time.
+        # For each machine, the earliest time at which one of its grants must end. The list is sorted by time.
         self.first_ends: list[tuple[Milliseconds, str]] = []
         self.set_machines()
 
@@ -79,10 +81,12 @@ class Line:
         return self.pool.age_weight + self.pool.staleness_weight
 
     def place(self, request: Request, number: int) -> Item:
-        """The sort key of a waiting request. All requests gain weight at the same rate, so time does not change it.
+        """The sort key of a waiting request in the queue.
 
-        The key's second field is the weight that the request would have had at time 0. It is negated, so that the
-        heaviest request sorts first, and multiplied by HOUR_MS, so that it is an integer.
+        A request's weight is its priority, which grows while it waits. All requests gain weight at the same rate, so
+        their order never changes. The key's second field is therefore the weight that the request would have had at
+        time 0. It is negated, so that the highest weight sorts first, and multiplied by HOUR_MS, so that it is an
+        integer.
         """
         pool = self.pool
         of_class = pool.classes.get(request.klass, 0)
@@ -213,12 +217,14 @@ class Line:
     def refresh(self, able: Bits, waiting: dict[int, Request]) -> None:
         """Recompute the quota state and fair shares of changed tenants, and the requests that fit changed machines.
 
-        `able`: the requests that have reached the threshold and are not too large (`Requests.able`).
+        `able`: the requests that may be granted once there is room. They have the minimum priority that their pools
+        require, and are not too large (`Requests.able`).
         """
         self.could_get.update()
         self.fit_now.update()
-        # Remove all outdated items from `shares` before adding any. Two items must not contain the same request bit,
-        # and the bit of a removed request may have been reused for another tenant's request.
+        # Remove all outdated items from `shares` before adding any. Each item holds a bit set of one tenant's requests,
+        # and these sets must not overlap. An outdated item may still hold the bit of a removed request, which another
+        # tenant's new request has reused.
         for name in self.stale:
             while self.tenants[name].share_items:
                 self.shares.remove(self.tenants[name].share_items.pop())
@@ -253,9 +259,9 @@ class Line:
             tenant.share_items.append((_BEFORE_ALL_SHARES, name, keeping))
             rest ^= keeping
         if tenant.grants and rest & able & self.ranked:
-            # Later requests of this tenant may have been granted before its first waiting one. Those grants are left
-            # out of the fair share by which the first request is ranked. Otherwise backfill could keep the tenant's
-            # share high for ever, and a large request would starve.
+            # Tenants that use less of the pool go first. When the tenant's first waiting request is ranked, grants that
+            # have overtaken it do not count as usage. Otherwise the tenant's small requests could keep its usage high
+            # for ever, and its large request would starve.
             number = self.order.first(rest & able & self.ranked)[-1]
             first, used = waiting[number], dict(tenant.used)
             for _, _, grant in tenant.grants[bisect_left(tenant.grants, (first.order + 1,)) :]:
@@ -339,7 +345,8 @@ class Matches:
         self._levels = levels
         self._of: list[Bits] = [0] * len(levels.of)
         self._outdated: Bits = line.machines.all  # The machines that `update` must recompute.
-        # For the number of each removed request, the machines that still have its bit set.
+        # Bits of removed requests are cleared lazily. This maps each such bit number to the machines whose set of
+        # requests still contains it.
         self._left: dict[int, Bits] = {}
         # A cache of the method `on`: for a set of machines, the requests that fit on one of them.
         self._known: dict[Bits, Bits] = {}
