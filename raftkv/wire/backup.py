@@ -1,4 +1,4 @@
-"""The trailer of a backup file, which the client appends to the store's file. store/backup.py has the whole format."""
+"""The trailer that the client appends to a downloaded database file to make a backup (see store/backup.py)."""
 
 import struct
 from typing import Final

@@ -1,7 +1,8 @@
 """Makes the commands of commands.py, users.py and protocol.py from named arguments, so that callers know no positions.
 
-Nothing is converted or checked here: validate.py refuses an invalid command. Writes have no session, so their sequence
-is 0. A command without items, such as [STATUS], needs no builder. The hot path writes its lists itself.
+Nothing is converted or checked here: validate.py refuses an invalid command. Writes are built with the session
+sequence number 0, which means no session. A command without arguments, such as [STATUS], needs no builder. Code on
+the hot path builds its command lists directly.
 """
 
 from typing import Any, Mapping, Sequence

@@ -163,9 +163,9 @@ KEYS_ONLY: Final = 2
 COUNT_ONLY: Final = 4
 WITH_KEYS: Final = 8
 UNCOUNTED: Final = 16
-# This flag lets a RANGE omit keys that are not entries of a lock's queue. It applies to a RANGE over `entry_range`
-# (queue_entries.py) that is sorted by creation. The result can differ between members, so a write must not contain the
-# flag. Members before 0.3.2 refuse it.
+# With this flag, a member may omit all keys except those of a lock's holders and waiters. It applies to a RANGE over
+# `entry_range` (queue_entries.py) that is sorted by creation. Members may differ in what they omit, so a transaction
+# that writes must not contain the flag. Members before 0.3.2 refuse it.
 ENTRIES_ONLY: Final = 32
 
 # Compare results and targets, sort orders and targets: etcd's numbers.

@@ -11,7 +11,7 @@ class Caller(NamedTuple):
 
 
 class _RemoteCaller(Caller):
-    """A caller with its client's address. The address is not a tuple item, so it never leaves this member."""
+    """A caller with its client's address. Only the tuple's items are serialized, so other members get no address."""
 
     address: str
 
@@ -30,8 +30,8 @@ def address_of(caller: Caller) -> str:
 
 ANONYMOUS: Final = Caller(None, 0)
 
-# The auth revision of a caller with a certificate. It exceeds all real revisions, so a password change does not
-# invalidate it.
+# A login is outdated if its user was changed after the login's auth revision. A caller with a TLS certificate gets this
+# revision, which exceeds all real ones, so a password change does not affect that caller.
 NEVER_OUTDATED: Final = 1 << 62
 
 # The user name for client commands that a member itself proposes, such as COMPACT. No client can have it, because user

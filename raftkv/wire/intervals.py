@@ -1,5 +1,6 @@
-"""Checks that a transaction writes no key twice. As in etcd, the result depends on the order of the operations.
+"""Checks that a transaction writes no key twice.
 
+As in etcd, a put in a nested transaction is not checked against the deletes of later nested transactions.
 The writes in both branches of a nested transaction are checked for conflicts with the other operations. The two
 branches may write the same key, because only one of them runs.
 """
@@ -22,7 +23,10 @@ class Intervals:
         self.ends: list[bytes] = []
 
     def add(self, start: bytes, end: bytes) -> None:
-        """Add [start, end). As in etcd, it counts as empty if it ends before it starts, even if `end` is b"\\0"."""
+        """Add [start, end). An interval with end <= start is ignored.
+
+        As in etcd's duplicate-key check, this includes an `end` of b"\\0", which elsewhere means "no upper bound".
+        """
         if start >= end:
             return
         low = bisect_right(self.starts, start)

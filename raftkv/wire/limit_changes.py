@@ -1,7 +1,7 @@
 """Which changes of the cluster's limits (settings.py) are accepted: the rules of LIMITS_SET.
 
-Apply uses these rules, so their numbers are part of the store's format (versions.py). A limit may be lowered below the
-current usage: existing data stays, and only further growth is refused.
+Every member must apply a LIMITS_SET alike, so changing a bound in this file needs a new store format (versions.py).
+A limit may be lowered below the current usage: existing data stays, and only further growth is refused.
 """
 
 from dataclasses import fields, replace
@@ -25,8 +25,8 @@ class Rule(NamedTuple):
 
 
 RULES: Final[Mapping[str, Rule]] = {
-    # The first limits cannot be lowered below their defaults. Recipes such as the job queue write stored keys and
-    # values again. If a stored job exceeded a lowered limit, that write would fail and block the job's queue.
+    # The limits on keys, values, requests and transactions cannot be lowered below their defaults. The job queue, for
+    # example, rewrites stored jobs. If a job exceeded a lowered limit, that write would fail and block its queue.
     "key_bytes_max": Rule("largest key", 16 * KIB, 64 * KIB),
     "value_bytes_max": Rule("largest value", MIB, REQUEST_BYTES_CEILING),
     "request_bytes_max": Rule("keys and values of one request", 1536 * KIB, REQUEST_BYTES_CEILING),

@@ -15,5 +15,5 @@ def broken_hold(txn: Command) -> tuple[bytes, int] | None:
     key, token = compares[0][2:4]
     if compares != [[EQUAL, COMPARE_CREATE, key, token, b""], [NOT_EQUAL, COMPARE_LEASE, key, 0, b""]]:
         return None
-    # Check the last operation only: over etcd's protocol, raftkv's client writes a key of its own first.
+    # Check only the last operation. Over etcd's protocol, raftkv's client inserts a bookkeeping write before it.
     return (key, token) if txn[3][-1][:4] == [DELETE_RANGE, 0, key, b""] else None

@@ -1,6 +1,6 @@
 """How the changes of POOL_CONFIGURE are merged into the settings of a pool.
 
-Members do this in apply. Clients do it themselves as long as any member is too old to know the command.
+Members merge them when they apply the command. While any member is too old to know it, the client merges them instead.
 """
 
 from typing import Any, Final, Mapping
@@ -23,7 +23,7 @@ def changed_settings(
     """The new value of each setting in the validated `changes`. Raises InvalidRequest.
 
     Maps are merged entry by entry, and None removes an entry. An empty map removes all entries. With `replace`, a map
-    replaces the old one, except that unnamed machines stay.
+    replaces the old one, except that machines that `changes` does not mention are kept.
     """
     if "capacity" in changes and current.get("machines"):
         raise InvalidRequest(f"the capacity of pool {pool!r} is that of its machines: change those")

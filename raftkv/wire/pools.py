@@ -82,8 +82,8 @@ RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
 MACHINES_MAX: Final = 2_000
-# This older, lower limit on machines still applies to POOL_SET_MACHINES and POOL_ASK, and to all pools while the store
-# has FIRST_FORMAT (versions.py).
+# Older versions allowed only this many machines. The limit still applies to POOL_SET_MACHINES and POOL_ASK, and to all
+# pools while the store has the data format of those versions (FIRST_FORMAT in versions.py).
 FIRST_MACHINES_MAX: Final = 500
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
@@ -97,7 +97,7 @@ Bounds = Any  # Limits or Settings. The pool checks do not use it.
 
 
 def pool_key(name: str) -> bytes:
-    """The key whose permissions control the pool: write to administer it, read to see it. It is never stored."""
+    """A key used only in permission checks: its writers may administer the pool, and its readers may see the pool."""
     return KEY_PREFIX + b"p/" + name.encode()
 
 
@@ -119,8 +119,8 @@ def grant_key(request_id: str) -> bytes:
 def permission_key(key: bytes) -> bytes:
     """The key on which a user needs write permission to keep alive a lease that has `key` attached.
 
-    For the key of a waiting pool request, this is the key of its future grant. So the permission to hold a grant also
-    covers waiting for it.
+    This is usually `key` itself. For the key of a waiting pool request, it is the key that the request gets once it is
+    granted. So one permission covers both waiting for resources and holding them.
     """
     return GRANT_PREFIX + key.removeprefix(REQUEST_PREFIX) if key.startswith(REQUEST_PREFIX) else key
 
@@ -302,7 +302,7 @@ def _check_set_machines(command: Sequence[Any], bounds: Bounds) -> int:
 
 
 def check_configured(settings: Any) -> None:
-    """Check the settings of a pool. They must not contain None, which marks a removal. Raises InvalidRequest."""
+    """Check a pool's settings after a change was merged in, so None ("remove") is invalid. Raises InvalidRequest."""
     _check_map(settings, _CONFIGURED, "the settings of a pool")
 
 

@@ -95,7 +95,7 @@ _READ_BYTES_MAX: Final = 1 << 20  # One socket read returns less than this.
 def new_unpacker(limits: "Limits") -> msgpack.Unpacker:
     """A streaming unpacker for what arrives on a connection."""
     buffer_bytes = max(limits.connection_in_flight_bytes_max, 2 * limits.frame_bytes_max, _READ_BYTES_MAX)
-    # `read_size` is the initial buffer, which grows. By default, each connection would allocate a megabyte.
+    # `read_size` is the buffer's initial size; it grows as needed. msgpack's default costs a megabyte per connection.
     return msgpack.Unpacker(max_buffer_size=buffer_bytes, read_size=8 * 1024, **_unpack_options(limits))
 
 
@@ -150,6 +150,7 @@ def check_keep_alive(command: list[Any], leases_max: int) -> None:
 WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
 SECOND_CLUSTER: Final = "this member was restored or recovered, and has found another cluster with its name"
 DIRECTORY_LOST: Final = "this member has lost its data directory"
-# One of these texts can follow DIRECTORY_LOST in the message, if the member has not saved its data as a backup.
+# A member that loses its data directory tries to save a backup from its open files. If it has saved none, one of these
+# texts can follow DIRECTORY_LOST in the error message.
 DIRECTORY_MOVED: Final = "Its files still exist"
 NOT_SAVED_YET: Final = "Do not stop this process"

@@ -14,7 +14,10 @@ The suffix is -w for a writer, -r for a reader, and -e for a candidate in an ele
 
 
 def entry_range(prefix: bytes) -> tuple[bytes, bytes]:
-    """The key range below `NAME/` that can hold entries. It starts at "-", because a lease id can be negative."""
+    """The range that holds the keys of a lock's holders and waiters.
+
+    Each key is `prefix` followed by a lease id in hex, which may be negative. So the range is from "-" to "g".
+    """
     return prefix + b"-", prefix + b"g"
 
 

@@ -1,6 +1,6 @@
-"""The limits that apply depends on, as values that are replicated with the cluster.
+"""The cluster-wide limits, which the state machine checks when it applies a log entry.
 
-Apply must decide identically on every member, regardless of the member's configuration file. So the first leader puts
+An entry must have the same result on every member, whatever its configuration file says. So the first leader puts
 these limits into CREATE_CLUSTER, the state machine keeps them, and LIMITS_SET changes them (limit_changes.py). A
 member's own limits bound only its local resources. This module is not in store/, because replica/ needs it too and the
 two packages do not import each other.
@@ -16,7 +16,7 @@ _INT64_MAX = 2**63 - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Bounds used by apply; the names and units are those of raftkv.common.limits.Limits."""
+    """The limits that the state machine enforces. Names and units are those of raftkv.common.limits.Limits."""
 
     key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
     value_bytes_max: int = DEFAULT_LIMITS.value_bytes_max
@@ -39,9 +39,9 @@ class Settings:
 
     # LIMITS_SET maintains the following fields. Each is 0, and not stored, until it is needed.
     former_key_bytes_max: int = 0  # Keys of this length may still exist from before the limit was lowered.
-    former_request_bytes_max: int = 0  # Requests of this size may still be in a log, or come from a connected client.
+    former_request_bytes_max: int = 0  # The limit before it was lowered. Logs and clients may still have such requests.
     peer_message_bytes: int = 0  # Members must accept peer messages of this size, even above their own limits.
-    value_is_set: int = 0  # 1 once value_bytes_max was set explicitly; it then applies to all protocols.
+    value_is_set: int = 0  # 1 once LIMITS_SET has set value_bytes_max. Native and etcd clients then share that limit.
 
     @property
     def readable_key_bytes_max(self) -> int:
@@ -89,9 +89,8 @@ class LimitsInForce:
         self.settings = settings
         values = asdict(own) | {name: getattr(settings, name) for name in NAMES}
         self.any_protocol: Limits = _Merged(**values, settings=settings)
-        # A new cluster stores the value size limit for etcd's clients (Limits.with_etcd_values), which is larger than
-        # the one for the native protocol. Native clients keep their smaller limit until LIMITS_SET sets
-        # value_bytes_max.
+        # By default, etcd clients may write larger values than native clients. A new cluster replicates the larger
+        # limit (Limits.with_etcd_values). Native clients keep the smaller one until LIMITS_SET sets value_bytes_max.
         if not settings.value_is_set and own.value_bytes_max < settings.value_bytes_max <= own.etcd_value_bytes_max:
             values["value_bytes_max"] = own.value_bytes_max
         self.native: Limits = _Merged(**values, settings=settings)

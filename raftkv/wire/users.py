@@ -177,7 +177,7 @@ def _read(command: Sequence[Any]) -> int:
 def _name_bytes(name: Any) -> int:
     """Check a user or role name and return its size.
 
-    An empty name passes. Apply decides whether and how to refuse it, after the permission check.
+    An empty name passes. The state machine decides whether and how to refuse it, after it has checked permissions.
     """
     if type(name) is not str:
         raise InvalidRequest("the name of a user or a role must be text")

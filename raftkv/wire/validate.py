@@ -89,7 +89,7 @@ def check_request(message: Any) -> tuple[int, int, list[Any]]:
 
 
 def validate(command: Any, bounds: Limits | Settings) -> None:
-    """Refuse a client's command that is invalid in every state. Reads no state and changes nothing.
+    """Refuse a client's command if it is invalid whatever the store contains. Reads no state and changes nothing.
 
     Raises InvalidRequest or one of its kinds (key_empty, key_too_large, value_too_large, request_too_large,
     too_many_operations, duplicate_key, value_provided, lease_provided, lease_ttl_too_large), or KeyNotFound for an
@@ -246,7 +246,10 @@ def _check_limits(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    """Check a GUARDED. The inner command is an ordinary write, but only the outer one has a session sequence."""
+    """Check a GUARDED, which wraps a write in conditions on the create revisions of keys.
+
+    Only the outer command has a sequence number, which the client's session uses to deduplicate retries.
+    """
     _, _, guards, inner = _fields(command, 4, "GUARDED")
     if not guards:
         raise InvalidRequest("GUARDED needs a list of guards")
@@ -376,7 +379,7 @@ class _TxnCheck:
     def __init__(self, bounds: Limits | Settings, range_flags: int) -> None:
         self.bounds = bounds
         self.range_flags = range_flags
-        # This limit is for keys that are put. Keys that are only read or deleted may be longer.
+        # This limit is for keys that are put. Longer keys, stored before it was lowered, can still be read and deleted.
         self.key_bytes_max: int = bounds.key_bytes_max
         self.value_bytes_max: int = bounds.value_bytes_max
         self.puts: list[bytes] = []
@@ -407,8 +410,8 @@ class _TxnCheck:
                 f"the transaction has more operations than the limit of {self.bounds.txn_operations_max} "
                 f"(txn_operations_max): split it; {how_to_raise('txn_operations_max')}"
             )
-        # With a raised txn_operations_max, the nesting could get too deep for msgpack to encode into the log. Apply
-        # passes Settings and skips this check: it must accept what is already in the log.
+        # A high txn_operations_max would allow nesting that is too deep for msgpack to encode into the log. The state
+        # machine, whose `bounds` are Settings, skips this check: it must accept what is already in the log.
         if depth > TXN_DEPTH_MAX and isinstance(self.bounds, Limits):
             raise TooManyOperations(f"transactions can be nested at most {TXN_DEPTH_MAX} deep")
         total = 0
@@ -548,7 +551,7 @@ def _key_bytes(key: Any, bytes_max: int) -> int:
 def _range_bytes(key: Any, range_end: Any, bounds: Limits | Settings) -> int:
     """Check a range and return its size.
 
-    Its bounds may be one byte longer than a key, because pagination continues just after the last key.
+    Its bounds may be one byte longer than the longest key, because a next page starts at the last key plus a zero byte.
     """
     if type(range_end) is not bytes:
         raise InvalidRequest("range_end is not bytes")

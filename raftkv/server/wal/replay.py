@@ -19,7 +19,8 @@ from raftkv.server.wal.frame import Identity, LogStart, LogState, Record, Segmen
 from raftkv.server.wal.segment import Segment, corruption
 
 _FIRST_BATCH: Final = 1
-# Skipping a bad frame takes milliseconds. Beyond this many, the rest of each damaged segment counts as lost.
+# The search for the next good frame after a bad one takes milliseconds. So after this many damaged places, the replay
+# stops searching, and the rest of each damaged segment counts as lost.
 _DAMAGED_PLACES_MAX: Final = 100
 
 
@@ -78,8 +79,8 @@ class Replay:
         self.segments.append(segment)
         end = SegmentEnd(data)
         self._add_frames(path, end, is_last)
-        # If the header is lost, the size is unknown. A truncation still shows, because frames never fill a segment to
-        # its last byte.
+        # If the segment's header is damaged, the expected file size is unknown. The file then counts as truncated if
+        # its frames reach its end, because an intact segment always has free space after its last frame.
         if len(data) < segment.size_bytes or (not segment.size_bytes and end.offset + frame.HEADER_BYTES > len(data)):
             self.interrupt(corruption(path, len(data), "it was cut short"))
         segment.last_index = self.stretches[-1].state.last_index
@@ -96,7 +97,7 @@ class Replay:
         self._is_chained = False
 
     def finish(self, path: str) -> None:
-        """End the replay after the last segment. Missing entries after the log start count as damage."""
+        """End the replay after the last segment. It is damage if an uncompacted entry is in no segment."""
         last = self.stretches[-1]
         if not self.damage and last.base is not None and last.base > last.state.start_index:
             missing = f"the entries {last.state.start_index + 1} to {last.base} are in no file"
@@ -113,7 +114,8 @@ class Replay:
                 continue
             damage = self._check_header(path, found) if end.offset == 0 else self._check_chain(path, end, found)
             if damage is not None:
-                # An intact frame in the wrong place was written for another file. Later frames are suspect, too.
+                # The frame is intact but out of sequence, so it was written for another file. The frames after it may
+                # be from that file too, so the rest of this segment is skipped.
                 self.interrupt(damage)
                 return
             self._apply_frame(path, end.offset, found)
@@ -122,7 +124,8 @@ class Replay:
     def _check_header(self, path: str, first: frame.Frame) -> Corruption | None:
         """Check that `first` is the first frame of this segment. Returns the damage if it is not.
 
-        If the header is valid but does not continue the previous segment, a new stretch begins.
+        If the header is valid but does not continue the previous segment, the gap is recorded as damage, and the
+        result is None.
         """
         segment = self.segments[-1]
         try:
@@ -167,9 +170,10 @@ class Replay:
         return self._later_frame(data, offset) is None and frame.was_cut_off(data, offset, self._sector_bytes)
 
     def _later_frame(self, data: bytes, offset: int) -> int | None:
-        """Find a frame that proves that the bad frame at `offset` had been acknowledged.
+        """The offset of a frame that was written after the bad frame at `offset`, or None.
 
-        The bad frame would have the number `batch + 1`, so the proof needs `batch + 2` or higher.
+        Such a frame proves that the bad one had been synced. Frames are numbered, and the last good one is `batch`.
+        So the bad one is `batch + 1`, and a later one is `batch + 2` or higher.
         """
         return frame.find_later(data, offset + frame.ALIGNMENT, self.batch + 2)
 
@@ -197,10 +201,10 @@ class Replay:
         whole = flipped_bit.repaired(memoryview(data), offset)
         if whole is None or frame.link_of(whole) != (self.batch + 1, self.seed):
             return
-        # Flipping one bit makes the frame valid. If that bit is in a sector that reads as zeros, this is an ordinary
-        # torn write. Otherwise there are two cases that cannot be told apart. Either a bit flipped in a frame whose
-        # data contains zeros, or the checksum of a torn frame matches by chance. That happens for one in 32,000 torn
-        # frames of 16 KiB, and less often for shorter ones.
+        # The frame looks torn, because a sector reads as zeros. But flipping one bit would make it valid. If that bit
+        # is in such a sector, this is an ordinary torn write. Otherwise two cases cannot be told apart. Either the
+        # zeros are real data and a bit flipped on disk, or the frame is torn and its checksum matches by chance. A
+        # chance match happens for one in 32,000 torn frames of 16 KiB, and less often for shorter ones.
         if not frame.lacks_only_sectors(data, offset, whole, self._sector_bytes):
             self.interrupt(corruption(path, offset, "its last frame may be damaged, or a write that was not finished"))
 

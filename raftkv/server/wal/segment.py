@@ -20,7 +20,7 @@ from raftkv.server.wal.frame import MARK_BYTES, padded
 
 NEXT_NAME: Final = "next.tmp"
 PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to test whether there is room.
-NEWEST_NAME: Final = "newest"  # This file holds the number of the newest segment, so that its loss is noticed.
+NEWEST_NAME: Final = "newest"  # This file holds the newest segment's number, to detect the loss of that segment.
 DAMAGED_SUFFIX: Final = ".damaged"  # The segments of a damaged log get this suffix once a new log has replaced it.
 
 # The end of every segment is kept free for records that move the log start, so that compaction works on a full disk.
@@ -56,7 +56,7 @@ def parse_name(name: str) -> tuple[int, Index] | None:
 def corruption(path: str, offset: int, what: str) -> Corruption:
     """Build the error for any damage to the log. It names the file and the offset, and says what to do.
 
-    The detail `found` is the message without the advice.
+    The error's `details["found"]` is the same message without the advice on what to do.
     """
     found = f"the log file {path} is damaged at byte {offset} ({what})"
     return Corruption(f"{found}; {ADVICE}", details={"file": path, "offset": offset, "advice": ADVICE, "found": found})

@@ -1,14 +1,14 @@
 """The file `vote`: a second copy of term and vote, and of the configuration, for a member whose other data is damaged.
 
 A member votes once per term (3.4), but its last vote may be in a damaged part of the log. So each new term or vote is
-written here first, then to the log. If only one write reaches the disk, the vote was not sent yet but counts as cast.
+written here first, then to the log. After a crash between the two writes, the vote counts as cast, though never sent.
 The file holds two copies of its content, in separate sectors.
 
 `configuration` is the one in effect before the first entry of the log. The store has it too, but may be damaged. A
 member that counts votes by an outdated configuration could become a second leader (4.1).
 
-Version 0.1.0 does not update this file, so it is outdated after a rollback. The empty file `vote-is-current.tmp` proves
-that it is current, because every older version durably deletes `*.tmp` files before it writes to the log.
+A downgrade to 0.1.0 leaves `vote` outdated, as that version ignores it. The empty file `vote-is-current.tmp` proves
+that no older version has run since, because each of them durably deletes `*.tmp` files before it writes to the log.
 """
 
 import struct
@@ -40,7 +40,7 @@ class Vote:
 
     term: Term
     vote: NodeId
-    lacks_before: Term = 0  # Version 0.3.0 kept the no-vote mark (mark.py) here and never cleared it.
+    lacks_before: Term = 0  # Version 0.3.0 stored here, and never cleared, the term that blocks voting (mark.py).
     configuration: bytes = b""  # Empty if the configuration is unknown.
 
     def is_newer_than(self, other: "Vote") -> bool:
@@ -80,9 +80,9 @@ def _decode_configuration(file: File, offset: int) -> bytes:
 
 
 def write(file: File, vote: Vote) -> None:
-    """Durably replace everything except the configuration. Raises OSError.
+    """Durably write the term and vote, and leave the stored configuration unchanged. Raises OSError.
 
-    One sync covers both copies, because each fits into a sector, which is written atomically.
+    The file holds two copies of them. One sync for both is safe: each fits into a sector, so a crash cannot tear it.
     """
     fields = _VOTE.pack(_MAGIC, vote.term, vote.vote, vote.lacks_before, 0)[:_CHECKED]
     for offset in _OFFSETS:
@@ -91,7 +91,7 @@ def write(file: File, vote: Vote) -> None:
 
 
 def write_configuration(file: File, configuration: bytes) -> None:
-    """Durably replace the configuration, one copy after the other. Raises OSError."""
+    """Durably replace the file's two copies of the configuration, one after the other. Raises OSError."""
     if _SIZE.size + len(configuration) > _CONFIGURATION_BYTES_MAX:
         # Only a cluster with hundreds of members exceeds the limit. Its configuration is saved as unknown.
         configuration = b""

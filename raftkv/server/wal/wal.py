@@ -118,7 +118,7 @@ class Wal:
         self._vote_file: File | None = None
         self._vote = Vote(0, NO_NODE)  # The current content of the file `vote`.
         self._configurations: list[tuple[Index, bytes]] = []  # The configurations in the log, oldest first.
-        self._lacks_before: Term = 0  # The term of the no-vote mark (mark.py), or 0.
+        self._lacks_before: Term = 0  # Voting is suspended until the log has an entry of this term or later (mark.py).
 
     @staticmethod
     def exists(disk: Disk, directory: str) -> bool:
@@ -189,8 +189,8 @@ class Wal:
         wal._note_configurations(recovered.entries)
         wal._prepare()
         if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
-            # The file `vote` or the no-vote mark (mark.py) has a newer term or vote than the log. The member will act
-            # on it, so it is saved in the log too, because older versions read only the log.
+            # Another file (see vote.py and mark.py) has a newer term or vote than the log, and the member will use it.
+            # Save it in the log too: after a downgrade, an older version would read only the log.
             wal.write(hard_state, (), None)
             try:
                 wal.sync()
@@ -201,10 +201,11 @@ class Wal:
 
     @classmethod
     def replace_damaged(cls, files: LogFiles, remains: Recovered, configuration: bytes, limits: Limits) -> "Wal":
-        """A new log with the remains of a damaged one (damage.py). Raises NoSpace, DiskFailure.
+        """Start a new log with what was recovered from a damaged one (damage.py). Raises NoSpace, DiskFailure.
 
-        Only the file `vote` and the no-vote mark (mark.py) are written now. After a crash, the next start recovers the
-        same entries again. The first sync writes the new log as the next segment and then renames the old segments.
+        This writes only the file `vote` and the marker file that suspends voting (mark.py). The first sync writes the
+        new log as the next segment and then renames the old segments. After a crash before that sync, the next start
+        recovers the same entries again.
         `configuration` is the one in effect before the first entry, or empty if it is unknown.
         """
         disk, directory, index = files.disk, files.directory, remains.log_start_index
@@ -216,8 +217,8 @@ class Wal:
             tail = Tail(closed, last, file, 0, files.replay.batch + 1, 0, state)
             wal = cls(disk, directory, remains.identity, limits, tail)
             wal._set_mark(remains.lacks_before)
-            # The file `vote` gets the old term and vote for now. The higher term of the no-vote mark (mark.py) is saved
-            # later, with the new log.
+            # The file `vote` gets the term and vote from before the damage. If the recovery has raised the term
+            # (damage.py), the higher term is saved later, with the new log.
             saved = damage.last_vote(files)
             wal._open_vote(Vote(saved.term, saved.vote, 0, remains.configuration), files)
         except OSError as error:
@@ -231,8 +232,8 @@ class Wal:
     def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
         """Bring the file `vote` up to date, whichever version wrote it last. Raises OSError.
 
-        Version 0.3.0 kept the no-vote mark (mark.py) in this file, and this method erases it there. So the mark's own
-        file must be durable before the call.
+        A member that may have lost entries has a marker that suspends its voting (mark.py). Version 0.3.0 kept that
+        marker in `vote`, where this method erases it. So the separate marker file must be durable before the call.
         """
         self._vote = current
         self._vote_file = vote.open_file(self._disk, self._directory)
@@ -244,7 +245,7 @@ class Wal:
         vote.declare_current(self._disk, self._directory)
 
     def _set_mark(self, lacks_before: Term) -> None:
-        """Durably replace the no-vote mark (mark.py); a term of 0 deletes it. Raises OSError."""
+        """Durably replace the marker file that suspends voting (mark.py). A term of 0 deletes it. Raises OSError."""
         mark.write(self._disk, self._directory, lacks_before)
         self._lacks_before = lacks_before
 
@@ -282,7 +283,7 @@ class Wal:
         return self._next.refusal
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> None:
-        """Buffer one save; nothing reaches the disk before `sync`.
+        """Buffer the given hard state, entries and snapshot metadata. Nothing reaches the disk before `sync`.
 
         A `snapshot` replaces the whole log, and `entries` follow it. If the log already has the index of entries[0],
         the entries replace the log from there on. Raises DiskFailure once the log has failed or is closed.
@@ -363,9 +364,9 @@ class Wal:
     def close(self) -> None:
         """Close the files. What was not synced is dropped, as in a crash.
 
-        If possible, a final frame is appended, so that damage to the last real frame is not mistaken for a torn tail.
-        The final frame also records the last index. If already applied entries are damaged later, recovery can then
-        tell that no needed entry is missing (damage.py).
+        If possible, a closing frame is appended, so that damage to the frame before it is not mistaken for a torn
+        write. The closing frame also records the last log index. If the log is damaged later, recovery compares that
+        index with the applied index to see whether an unapplied entry was lost (damage.py).
         """
         try:
             if self._failure is None and self._incomplete is None and not self._sealed:
@@ -382,7 +383,7 @@ class Wal:
     def keep_configuration(self, configuration: Configuration) -> None:
         """Copy the cluster configuration from the store to the file `vote`. Raises NoSpace, DiskFailure.
 
-        This is needed if an older version has compacted the log, because it did not make that copy.
+        Compaction normally makes this copy. Older raftkv versions did not, so it is missing if one of them compacted.
         """
         self._configurations.insert(0, (self._synced.start_index, encode_configuration(configuration)))
         self._copy_configuration(self._synced.start_index)
@@ -463,9 +464,9 @@ class Wal:
         return size_bytes
 
     def _zeros_after(self, size_bytes: int) -> bytes:
-        """The zeros to write after a frame of this size.
+        """The zeros to write after a frame of this size, which make later syncs faster (see ZEROED_AHEAD_BYTES).
 
-        Empty if the frame fits into blocks that were already written.
+        The result is empty for a small or large frame, and for one that fits into blocks that were already written.
         """
         end = self._offset + size_bytes
         if end <= self._zeroed_until or size_bytes not in _AHEAD_OF_FRAME_BYTES:

@@ -1,6 +1,6 @@
 """The version of etcd that raftkv reports: the newest whose API it has.
 
-Clients choose their requests by it, and new ones can refuse older servers.
+Clients use this version to decide which requests they can send. Recent clients may refuse a server that is too old.
 """
 
 from typing import Final

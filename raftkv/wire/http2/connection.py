@@ -407,8 +407,8 @@ class Connection(Generic[Head]):
         if flags & ACK:
             self._flood_guard.spend_idle(1)
             return
-        # Changing the initial window size loops over all streams with queued data, so the charge grows with their
-        # number.
+        # SETTINGS can change the initial window size, which loops over all streams with queued data. So the more such
+        # streams there are, the more this frame counts against the rate limit.
         self._flood_guard.spend_idle(1 + self.sender.queued_streams // 32)
         # The ACK must precede the data that a larger window releases.
         self.sender.send_control(frames.frame(SETTINGS, ACK, 0))

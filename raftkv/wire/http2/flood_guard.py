@@ -49,7 +49,7 @@ class TokenBucket:
 
 
 class PingRule:
-    """Limits pings while nothing else is sent.
+    """Limits how often a client may ping while the server sends no responses.
 
     Pings that accompany responses are free, because clients measure the round trip with them.
     """
@@ -61,7 +61,10 @@ class PingRule:
         self._sent_count = 0
 
     def check(self, now_ms: int, sent_count: int) -> None:
-        """Check one ping. `sent_count` grows with everything sent except control frames. Raises Http2Error."""
+        """Count a ping from the client. Raises Http2Error if it pings an idle connection too often.
+
+        The connection is idle while `sent_count`, which counts the server's output except control frames, is unchanged.
+        """
         if sent_count != self._sent_count:
             self._sent_count, self._strikes = sent_count, 0
         elif now_ms - self._last_ms < self._interval_ms_min:
@@ -72,7 +75,7 @@ class PingRule:
 
 
 class FloodGuard:
-    """The frame budget of one connection. The methods raise Http2Error when it is used up."""
+    """Rate-limits one connection's frames that carry no request. The methods raise Http2Error over the limit."""
 
     __slots__ = ("_idle_frames", "_pings", "_resets", "earned", "now_ms")
 
@@ -86,7 +89,10 @@ class FloodGuard:
         self._idle_frames = TokenBucket(IDLE_FRAMES_BURST, IDLE_FRAMES_PER_SECOND)
 
     def spend_frame(self) -> None:
-        """Count a frame that may accompany a request or a response. It uses up `earned` first, then the rate limit."""
+        """Count a control frame, such as a window update, that is normal during requests and responses.
+
+        The frame is free while credit from those is left (`earned`). After that, it counts against the rate limit.
+        """
         if self.earned > 0:
             self.earned = min(self.earned, _EARNED_MAX) - 1
         else:

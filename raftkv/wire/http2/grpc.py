@@ -148,7 +148,7 @@ class MessageReader:
             raise MessageError(Failure(RESOURCE_EXHAUSTED, text))
 
     def _inflated(self, data: bytes) -> bytes:
-        """Decompress a message, up to the size in its trailer (RFC 1952).
+        """Decompress a message, up to the uncompressed size that its gzip trailer declares (RFC 1952).
 
         That size is checked against the limits first, because a kilobyte can expand to a gigabyte.
         """
@@ -185,7 +185,8 @@ def failure_trailers(failure: Failure) -> bytes:
 def trailers_only(failure: Failure) -> bytes:
     """A response that is only a failure, in one header block."""
     block = RESPONSE_HEADERS + failure_trailers(failure)
-    # List the supported encodings for a client that used another one. For an unknown method, this does no harm.
+    # UNIMPLEMENTED means an unsupported compression or an unknown method. The first case needs the list of supported
+    # encodings, and in the second the list does no harm.
     return block + _ACCEPTED_ENCODINGS if failure.number == UNIMPLEMENTED else block
 
 

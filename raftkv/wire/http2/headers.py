@@ -1,8 +1,8 @@
 """Header blocks (HPACK, RFC 7541): the decoder with its cache, and the encoder.
 
 A gRPC client sends the same fields with each request, so its header blocks are the same few bytes of table indexes.
-Decoded blocks are cached until the table changes. `hpack` takes 40 us for an uncached block, such as one with a new
-deadline, so only its static table and its Huffman decoder are used.
+Decoded blocks are cached until the table changes. A block with a new deadline misses the cache, and the `hpack` library
+would take 40 us for it. So this module has its own decoder, and uses only hpack's static table and Huffman decoder.
 
 Encoded blocks do not use the dynamic table, so they are constants and depend on no state of the peer.
 """
