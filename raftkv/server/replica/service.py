@@ -610,7 +610,7 @@ class Service:
 
     @property
     def is_published(self) -> bool:
-        """Whether the log contains this member's current record (address, version, priority)."""
+        """Whether the store has this member's current record (address, version, priority)."""
         return self._system_proposals.is_published
 
     @property
