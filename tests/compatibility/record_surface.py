@@ -7,7 +7,7 @@ internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.3.json >
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.4.json >
     tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
@@ -99,7 +99,7 @@ INTERNAL = {
     "Event": {"adopt", "check_owner", "is_inherited", "renewal"},
     "Lighthouse": {"on_connect", "on_disconnect", "on_call", "on_cancel"},
     "Cluster": {
-        *("store", "lock", "on_write", "is_connected", "set_clocks"),
+        *("store", "lock", "on_write", "is_connected", "set_clocks", "watch_readers"),
         *("add", "remove", "expect", "answer", "pass_time", "wait", "watch"),
     },
     **{key: {"command"} for key in ("Put", "Delete", "Get", "Range", "Txn")},

@@ -18,7 +18,7 @@ from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, 
 from raftkv_jepsen.machines.waiting import wait_until
 
 from . import common, contents, contents_0_4, protocols, questions
-from .conftest import ALONE, Opened, unpack
+from .conftest import ALONE, FORMATS, Opened, unpack
 from .states import wait_equal
 
 pytestmark = pytest.mark.integration
@@ -172,6 +172,22 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
         assert as_json(questions.ask(node.client_endpoint, asked)) == expected
         if "fleet" in expected:
             contents.finish_0_3(node.client_endpoint)
+
+
+@pytest.mark.parametrize(
+    "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
+)
+def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(folder: Path) -> None:
+    expected = json.loads((folder / "backup.json").read_text())
+    del expected["status"]
+    with Cluster(ClusterOptions(size=1, cluster_name="new", environment=ALONE)) as cluster:
+        unpack(folder / "restored.tar.xz", cluster.directory)
+        endpoint = cluster.start().endpoints
+        assert as_json(questions.ask(endpoint, [name for name in questions.QUESTIONS if name in expected])) == expected
+        with raftkv.Client(endpoint, user="root", password=common.USERS["root"]) as kv:
+            request = {"ID": kv.leases()[0]}
+        answer = protocols.gateway(endpoint, "lease/keepalive", request, protocols.root_token(endpoint))
+        assert "TTL" not in json.loads(answer)["result"], "a client of etcd is told that the lease has expired"
 
 
 def snapshot(*words: str) -> str:

@@ -1,10 +1,11 @@
 """Writes the data of one release for the tests: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.4
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-3-v0.5
 
 This takes three minutes and writes cluster, repaired, imported, dev and backup, each as .tar.xz with the data and as
-.json with the answers. A folder is named after the newest store format in it. format-1 was written by commit 25f5eab,
-which repaired no logs, format-1-v0.3 by commit 4482de43, and format-3-v0.4 by commit 0017c931d.
+.json with the answers. The member `restored` has the answers of its backup. A folder is named after the newest store
+format in it. format-1 was written by commit 25f5eab, which repaired no logs, format-1-v0.3 by commit 4482de43,
+format-3-v0.4 by commit 0017c931d, and format-3-v0.5 by release 0.5.0.
 
 To add the data of a later release, put what it newly stores into a file like contents_0_4.py, and add to QUESTIONS in
 questions.py. Check that release out elsewhere, run `make setup` there, and run this file with the interpreter of that
@@ -291,9 +292,7 @@ def overwrite(files: Iterable[Path], value: bytes) -> None:
 
 
 def write_backups(target: Path, directory: Path, endpoint: str) -> None:
-    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and the answers of a restored
-    cluster.
-    """
+    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and a member restored from it."""
     folder = directory / "backup"
     folder.mkdir()
     login = ("--endpoints", endpoint, "--user", "root", "--password", USERS["root"])
@@ -304,11 +303,13 @@ def write_backups(target: Path, directory: Path, endpoint: str) -> None:
         expected["status"][path.name] = json.loads(run("snapshot", "status", str(path), "-o", "json"))
     with Members(directory / "restored") as restored:
         restored.directory.mkdir()
-        member = ("--name", "r1", "--cluster-name", "new")
-        run("snapshot", "restore", str(folder / "backup.rkv"), "--data-dir", str(restored.directory / "r1"), *member)
-        found = restored.start("r1", RESTORED_PORT, RESTORED_PORT + 1, "--cluster-name", "new")
+        member = ("--name", "n1", "--cluster-name", "new")
+        run("snapshot", "restore", str(folder / "backup.rkv"), "--data-dir", str(restored.directory / "n1"), *member)
+        found = restored.start("n1", RESTORED_PORT, RESTORED_PORT + 1, "--cluster-name", "new", **ONLY_STORE)
         wait_until(lambda: is_ready(found), "the restored member")
         expected |= ask(found, [name for name in QUESTIONS if name not in NOT_RESTORED])
+        restored.stop("n1", signal.SIGTERM)
+    pack(restored.directory, target / "restored.tar.xz")
     pack(folder, target / "backup.tar.xz")
     save_json(target / "backup.json", expected)
 
