@@ -1,4 +1,4 @@
-"""Handles failed workers, time limits and delays of job queues on the leader, as all workers may be too busy to do so.
+"""The leader handles the failed workers, time limits and delays of job queues, because all workers may be busy.
 
 A worker's claim on a job is a key on a lease. So are time limits and delays (client/recipes/jobs/storage/keys.py). When
 the lease ends by the leader's clock, the deleted ("lost") key shows what to check, so nothing is polled. Workers run
@@ -35,11 +35,14 @@ RETRY_S: Final = 1.0  # The pause after an error, for example on an overloaded l
 CONCURRENT_JOBS_MAX: Final = 32
 KEYS_PER_STEP: Final = 2_000
 REMOVED_MAX: Final = 64
-"""If more jobs of a queue are deleted at once, all its waiting jobs are scanned instead of each job's dependents."""
+"""If more than this many jobs of one queue are deleted at once, all its waiting jobs are scanned.
+
+For fewer deletions, only the jobs that depend on the deleted ones are checked.
+"""
 DAMAGED_RETRY_S: Final = 60.0
 STALL_S: Final = 2.0
 """If two calls of `JobUpkeep.tick` are further apart than this, the process counts as having been stalled."""
-# The pause between the steps of a new leader's first scan, which is less urgent than client requests.
+# A new leader scans all job queues once. It pauses this long between steps, as client requests are more urgent.
 PAUSE_S: Final = 0.01
 
 # Matches the job queue keys that can be on a lease: a worker's claim (c/), a job's time limit (t/), its deadline for
@@ -109,7 +112,7 @@ class LostKeys:
         """Drop up to KEYS_PER_STEP keys that were deleted before `before_s`. Returns False if more may be left."""
         left = KEYS_PER_STEP
         for owner, keys in list(islice(self._by_owner.items(), KEYS_PER_STEP)):
-            self._by_owner.move_to_end(owner)  # the next call begins with other owners
+            self._by_owner.move_to_end(owner)  # The next call starts with the owners that this one did not reach.
             while left and keys and next(iter(keys.values())).since_s < before_s:
                 self._take_from(owner)
                 left -= 1
@@ -140,7 +143,7 @@ class JobUpkeep:
         self._is_leading = is_leading
         self._lost = LostKeys()
         self._due: dict[bytes, float] = {}  # Maps a queue's prefix to the time at which its next delayed job is due.
-        # The prefixes of the queues whose cron timer was seen since this member became leader.
+        # The prefixes of the queues whose cron jobs this member has checked since it became leader.
         self._cron_queues: set[bytes] = set()
         self._ticked_at = 0.0
         self._forget_at = 0.0
@@ -259,7 +262,7 @@ class JobUpkeep:
 
     async def _reconcile_next(self) -> bool:
         """Handle the next key that was deleted with its lease. Returns False if that failed and is retried later."""
-        # The key is removed first, so that a new deletion during the handling queues it again.
+        # Dequeue the key before handling it. If the store deletes the same key again meanwhile, it is queued again.
         lost = self._lost.take()
         key = lost.key
         try:
@@ -300,7 +303,7 @@ class JobUpkeep:
             if cursor and lost not in self._lost:
                 self._lost.add(lost._replace(cursor=cursor))
             return
-        # Schedule a retry in advance. It stays in effect only if `queue_indexed` raises, as for a damaged queue.
+        # Schedule a retry first, in case `queue_indexed` raises (for example, because the queue is damaged).
         self._due[prefix] = self._now() + DAMAGED_RETRY_S
         wait_s = (await upkeep.queue_indexed()).wait_s
         self._due.pop(prefix, None)
@@ -310,7 +313,7 @@ class JobUpkeep:
             self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """Check the job (or plain queue item) `name` under `prefix`, after `key` was deleted with its lease."""
+        """Check job or item `name` in the queue at `prefix`. Its key `key` was deleted when a lease ended."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
@@ -326,7 +329,7 @@ class JobUpkeep:
             await upkeep.announce(item)
 
     async def _reconcile_queues(self) -> None:
-        """Scan all queues that currently have workers, time limits or delays."""
+        """Scan all job queues that have keys on leases, such as workers' claims, time limits or delays."""
         found: dict[bytes, bytes] = {}  # Maps each queue's prefix to the id of one of its jobs.
         leases = self._api.view.leases
         ids = list(leases)
@@ -355,8 +358,8 @@ class JobUpkeep:
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
         """The object that checks the jobs of the queue at `prefix`, or None if `prefix` is not known to be a queue."""
-        # Every job queue has the counter key `n`. Looking for it first spares a member without queues the import of the
-        # job queue code. That import is slow, so it runs in a thread.
+        # Every job queue has the counter key `n`. Check for it first, so that a member without queues never imports
+        # the job queue code. That import is slow, so it runs in a thread.
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:

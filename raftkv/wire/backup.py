@@ -9,5 +9,5 @@ TRAILER_BYTES: Final = TRAILER.size
 
 
 def trailer(size_bytes: int, sha256: bytes) -> bytes:
-    """The trailer for a store's file of this size and hash."""
+    """The backup trailer for a database file with this size and hash."""
     return TRAILER.pack(MAGIC, size_bytes, sha256)

@@ -1,4 +1,4 @@
-"""Makes the commands of commands.py, users.py and protocol.py from named arguments, so that callers know no positions.
+"""Makes the commands of commands.py, users.py and protocol.py from named arguments, so callers need not know layouts.
 
 Nothing is converted or checked here: validate.py refuses an invalid command. Writes are built with the session
 sequence number 0, which means no session. A command without arguments, such as [STATUS], needs no builder. Code on
@@ -150,7 +150,7 @@ def change_members(change: Mapping[str, Any]) -> Command:
 def new_member(
     name: str, peer_address: str, *, learner: bool | None = None, incarnation: int | None = None
 ) -> list[Any]:
-    """An item of `add` in the mapping of `change_members`."""
+    """Describe a new member, for the list `change["add"]` that is passed to `change_members`."""
     return [name, peer_address, learner, incarnation]
 
 
@@ -268,7 +268,7 @@ def forget_member(node_id: NodeId) -> Command:
 
 
 def set_alarm(node_id: NodeId, *, is_on: bool) -> Command:
-    """Say whether the store of that member is over its quota."""
+    """Raise or clear the alarm that says that the store of member `node_id` is over its quota."""
     return [SET_ALARM, 0, node_id, is_on]
 
 
@@ -281,7 +281,7 @@ def expire_leases(term: Term, lease_ids: list[int]) -> Command:
 
 
 def checkpoint_leases(term: Term, rows: list[list[int]]) -> Command:
-    """`rows`: the id of each lease, and its remaining time in milliseconds."""
+    """Record the remaining time of leases for the next leader. Each row is [lease id, remaining milliseconds]."""
     return [CHECKPOINT_LEASES, 0, term, rows]
 
 

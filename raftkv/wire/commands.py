@@ -95,7 +95,7 @@ LEASE_REVOKE: Final = 7
 GUARDED: Final = 8
 COMPACT: Final = 9
 TAKE: Final = 28
-TXN_DEPTH_MAX: Final = 128  # levels of transactions inside a transaction
+TXN_DEPTH_MAX: Final = 128  # Transactions can be nested at most this deep.
 TAKE_KEYS_MAX: Final = 1000
 RESERVED: Final = 29
 LIMITS_SET: Final = 30
@@ -168,7 +168,7 @@ UNCOUNTED: Final = 16
 # that writes must not contain the flag. Members before 0.3.2 refuse it.
 ENTRIES_ONLY: Final = 32
 
-# Compare results and targets, sort orders and targets: etcd's numbers.
+# The operators and targets of compares, and the sort orders and sort targets of RANGE. The numbers are etcd's.
 EQUAL: Final = 0
 GREATER: Final = 1
 LESS: Final = 2
@@ -291,7 +291,7 @@ def command_bytes(command: Command) -> int:
         for inner in branches:
             total += command_bytes(inner)
         return total
-    # This case has the same result as the last line. It comes early for speed, as transactions have many of these.
+    # This is a shortcut: the final `return` gives the same result, but these operations are common in transactions.
     if operation in (DELETE_RANGE, RANGE):
         return len(command[2]) + _COMMAND_OVERHEAD_BYTES
     if operation in _SMALL or operation in AUTH_WRITES:

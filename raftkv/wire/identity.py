@@ -17,14 +17,14 @@ class _RemoteCaller(Caller):
 
 
 def at_address(caller: Caller, address: str) -> Caller:
-    """An equal caller that has the HOST:PORT of its client, for the audit trail."""
+    """A copy of `caller` that also has the client's HOST:PORT, for the audit trail. It compares equal to `caller`."""
     remote = _RemoteCaller(*caller)
     remote.address = address
     return remote
 
 
 def address_of(caller: Caller) -> str:
-    """The address that `at_address` has added; "" if there is none."""
+    """The client's HOST:PORT if `at_address` has attached it to `caller`; otherwise ""."""
     return caller.address if isinstance(caller, _RemoteCaller) else ""
 
 

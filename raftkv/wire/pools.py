@@ -57,7 +57,7 @@ POOL_WRITES: Final = frozenset(
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
-# These texts say why a request waits. The code that assigns jobs to machines compares them, so they must not change.
+# These texts say why a request for resources waits. Job queue clients compare them, so they must not change.
 FITS: Final = "granted now"
 TOO_LARGE: Final = "larger than the pool"
 BELOW_THRESHOLD: Final = "below the threshold"
@@ -89,11 +89,11 @@ AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
 DURATION_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
 
-_SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
+_SERIALIZABLE: Final = 1  # This repeats SERIALIZABLE of commands.py, to avoid a circular import.
 _NAME: Final = re.compile(r"[A-Za-z0-9_.:@+-]{1,64}\Z")
 _ID: Final = re.compile(r"[A-Za-z0-9_.:@+/-]{1,128}\Z")
 
-Bounds = Any  # Limits or Settings. The pool checks do not use it.
+Bounds = Any  # The `bounds` argument is a Limits or a Settings object. The pool checks ignore it.
 
 
 def pool_key(name: str) -> bytes:
@@ -107,12 +107,12 @@ def use_key(name: str) -> bytes:
 
 
 def request_key(request_id: str) -> bytes:
-    """The key of a waiting request. It is attached to the lease of the request."""
+    """The key that exists while a request waits for resources of a pool. It is attached to the request's lease."""
     return REQUEST_PREFIX + request_id.encode()
 
 
 def grant_key(request_id: str) -> bytes:
-    """The key of a grant; its create revision is the fencing token."""
+    """The key that exists while a request holds resources of a pool. Its create revision is the fencing token."""
     return GRANT_PREFIX + request_id.encode()
 
 
@@ -270,12 +270,12 @@ def _check_map(value: Any, known: Mapping[str, Callable[[Any], None]], what: str
 
 
 def check_pool_name(name: Any) -> None:
-    """Raises InvalidRequest."""
+    """Raises InvalidRequest unless `name` is a valid pool name."""
     _name(name, "a pool")
 
 
 def check_request_id(request_id: Any) -> None:
-    """Raises InvalidRequest."""
+    """Raises InvalidRequest unless `request_id` is a valid id for a request to a pool."""
     if type(request_id) is not str or not _ID.match(request_id):
         raise InvalidRequest(f"a request id must have 1 to 128 letters, digits and _.:@+/-, not {request_id!r}")
 
@@ -307,7 +307,7 @@ def check_configured(settings: Any) -> None:
 
 
 def check_configure(command: Sequence[Any], bounds: Bounds) -> int:
-    """Raises InvalidRequest."""
+    """Raises InvalidRequest if a POOL_CONFIGURE command is malformed."""
     _, _, name, flags, changes = _fields(command, 5)
     check_pool_name(name)
     if type(flags) is not int or flags & ~(CREATE | REPLACE):

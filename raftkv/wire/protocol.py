@@ -58,7 +58,7 @@ PROTOCOL_VERSION: Final = 1
 HELLO: Final = 96
 ACK: Final = 97
 STATUS: Final = 98
-WITH_USAGE: Final = "usage"  # an argument of STATUS, which older members ignore
+WITH_USAGE: Final = "usage"  # This argument asks STATUS to include usage figures. Older members ignore it.
 MEMBERS: Final = 99
 MOVE_LEADER: Final = 100
 FORWARD: Final = 101
@@ -131,7 +131,7 @@ def hello_options(
 
 
 def check_session(session: Any) -> None:
-    """Raises ProtocolError unless it is None or the id of a session."""
+    """Raises ProtocolError unless `session` is None or a well-formed session id."""
     if session is not None and not (type(session) is bytes and len(session) == SESSION_ID_BYTES):
         raise ProtocolError(f"a session id must have {SESSION_ID_BYTES} bytes")
 

@@ -1,4 +1,4 @@
-"""Tells the entries of a lock's queue from other keys below the lock's name. Clients and members share these rules.
+"""Recognizes a lock's queue entries (its holders' and waiters' keys) among other keys, for clients and members.
 
 After `NAME/`, an entry's key begins with its lease id in hex (client/recipes/base/key_queue.py).
 """

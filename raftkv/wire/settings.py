@@ -39,7 +39,7 @@ class Settings:
 
     # LIMITS_SET maintains the following fields. Each is 0, and not stored, until it is needed.
     former_key_bytes_max: int = 0  # Keys of this length may still exist from before the limit was lowered.
-    former_request_bytes_max: int = 0  # The limit before it was lowered. Logs and clients may still have such requests.
+    former_request_bytes_max: int = 0  # Requests of this size may remain in logs or clients after the limit is lowered.
     peer_message_bytes: int = 0  # Members must accept peer messages of this size, even above their own limits.
     value_is_set: int = 0  # 1 once LIMITS_SET has set value_bytes_max. Native and etcd clients then share that limit.
 
@@ -106,7 +106,7 @@ class LimitsInForce:
 
 
 def settings_of(limits: Limits) -> Settings:
-    """The part of a member's limits that has to be replicated."""
+    """Extract from a member's configured limits those that must be the same across the cluster."""
     return Settings(**{name: getattr(limits, name) for name in NAMES})
 
 

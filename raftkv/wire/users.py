@@ -53,7 +53,7 @@ AUTH_LIST: Final = 87
 AUTH_WRITES: Final = frozenset({*range(AUTH_ENABLE, ROLE_REVOKE_PERMISSION + 1), ROLE_SET_QUOTA})
 AUTH_READS: Final = frozenset({AUTH_STATUS, USER_GET, ROLE_GET, AUTH_LIST})
 
-READ, WRITE, READWRITE = 0, 1, 2  # etcd's numbers
+READ, WRITE, READWRITE = 0, 1, 2  # The kinds of permission, numbered as in etcd.
 LIST_USERS, LIST_ROLES = 0, 1
 TOKEN_DIGEST_BYTES: Final = 32
 NAME_BYTES_MAX: Final = 256
@@ -63,7 +63,7 @@ QUOTA_LEASES: Final = "leases"
 QUOTA_POOL_REQUESTS: Final = "pool_requests"
 QUOTAS: Final = (QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS)
 
-_SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
+_SERIALIZABLE: Final = 1  # This repeats SERIALIZABLE of commands.py, to avoid a circular import.
 _INT64_MAX: Final = 2**63 - 1
 
 Bounds = Any  # The `bounds` argument is a Limits or a Settings object. Only its readable_key_bytes_max is used.

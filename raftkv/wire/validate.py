@@ -73,11 +73,11 @@ _PUT_FLAGS: Final = PREV_KV | IGNORE_VALUE | IGNORE_LEASE
 _READ_FLAGS: Final = SERIALIZABLE | KEYS_ONLY | COUNT_ONLY
 _RANGE_FLAGS: Final = _READ_FLAGS | UNCOUNTED
 
-LEASE_TTL_MS_MAX: Final = 9_000_000_000 * 1000  # etcd's bound
+LEASE_TTL_MS_MAX: Final = 9_000_000_000 * 1000  # This is etcd's maximum lease TTL.
 
 
 def check_request(message: Any) -> tuple[int, int, list[Any]]:
-    """The parts of a request. Raises ProtocolError for anything that is not one."""
+    """Split a request into its id, timeout and command. Raises ProtocolError if it is malformed."""
     if type(message) is not list or len(message) != 3:
         raise ProtocolError("a request must be an array of id, timeout and command")
     request_id, timeout_ms, command = message
@@ -109,7 +109,7 @@ def validate(command: Any, bounds: Limits | Settings) -> None:
         )
 
 
-# Each check returns the bytes of keys and values that the command carries.
+# Each `_check_*` function for a command returns the total size of the command's keys and values.
 
 
 def count_plain_puts(commands: Sequence[Any], start: int, key_bytes_max: int, value_bytes_max: int) -> int:
@@ -137,7 +137,7 @@ def count_plain_puts(commands: Sequence[Any], start: int, key_bytes_max: int, va
 
 
 def is_plain_put(command: Any, key_bytes_max: int, value_bytes_max: int) -> bool:
-    """As `count_plain_puts`, for one command."""
+    """Whether `command` is certainly a valid PUT without lease and flags (see `count_plain_puts`)."""
     return count_plain_puts((command,), 0, key_bytes_max, value_bytes_max) == 1
 
 
@@ -160,7 +160,7 @@ def count_plain_gets(commands: Sequence[Any], start: int, key_bytes_max: int) ->
 
 
 def plain_value_bytes_max(bounds: Limits | Settings) -> int:
-    """The bound on values for count_plain_puts."""
+    """The `value_bytes_max` for `count_plain_puts`: a value of this size fits into a request with any valid key."""
     return min(bounds.value_bytes_max, bounds.request_bytes_max - bounds.key_bytes_max)
 
 
@@ -315,7 +315,7 @@ def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags:
     if command[1] & ~known_flags:
         raise InvalidRequest("RANGE has unknown flags")
     for number in command[4:]:
-        if type(number) is not int or (number and not _is_int64(number)):  # nearly all are 0
+        if type(number) is not int or (number and not _is_int64(number)):  # 0 is common, so it skips the call.
             raise InvalidRequest("limit, revision, sorting and bounds of RANGE must be 64-bit integers")
     key_bytes = _range_bytes(command[2], command[3], bounds)
     sort_order, sort_target = command[6], command[7]
@@ -379,7 +379,7 @@ class _TxnCheck:
     def __init__(self, bounds: Limits | Settings, range_flags: int) -> None:
         self.bounds = bounds
         self.range_flags = range_flags
-        # This limit is for keys that are put. Longer keys, stored before it was lowered, can still be read and deleted.
+        # Only puts have this limit. If it was lowered, existing longer keys can still be read and deleted.
         self.key_bytes_max: int = bounds.key_bytes_max
         self.value_bytes_max: int = bounds.value_bytes_max
         self.puts: list[bytes] = []

@@ -22,7 +22,7 @@ _FLAGS: Final = 15
 UNTIL_EXISTS: Final = 0
 UNTIL_DELETED: Final = 1
 UNTIL_CHANGED: Final = 2
-UNTIL_DIFFERS: Final = 3  # The key was deleted, or written after the revision.
+UNTIL_DIFFERS: Final = 3  # Wait until the key is deleted, or is written after the revision given in the WAIT.
 
 _INT64_MAX: Final = 2**63 - 1
 
@@ -56,7 +56,7 @@ def check_wait(command: list[Any], limits: "Limits") -> None:
         raise InvalidRequest("the revision of WAIT must be an integer of 0 or more")
     if type(keys) is not list or not 0 < len(keys) <= limits.wait_keys_max:
         raise InvalidRequest(f"WAIT needs 1 to {limits.wait_keys_max} keys (wait_keys_max)")
-    if {*map(type, keys)} != {bytes}:  # This avoids a Python loop: a large job waits for thousands of keys.
+    if {*map(type, keys)} != {bytes}:  # This avoids a Python loop: one WAIT can have thousands of keys.
         raise InvalidRequest("the key is not bytes")
     longest = max(map(len, keys))
     if b"" in keys:

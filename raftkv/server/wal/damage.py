@@ -54,7 +54,7 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
     kept = usable[-1] if usable else Stretch(base=0)
     start_index, start_term = applied_index, applied_term
-    if kept.state.start_index > applied_index:  # The store is behind the log's start, so it has lost data as well.
+    if kept.state.start_index > applied_index:  # The state machine lacks compacted entries, so it lost data too.
         start_index, start_term = kept.state.start_index, kept.state.start_term
     voted = last_vote(files)
     recovered = Recovered(
@@ -67,10 +67,9 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # The member may not vote until its log has an entry of the term chosen here (mark.py). It must be a term in
-        # which the member never took part. `files.mark` is the term that an earlier start chose, if any. It is chosen
-        # again unless the member has since saved it as its current term, so repeated starts do not keep raising the
-        # term.
+        # Entries were lost, so the member may not vote until its log has an entry of the term chosen here (mark.py).
+        # The member must never have taken part in that term. An earlier recovery may have chosen such a term already
+        # (`files.mark`). It is reused if the member has not entered it yet, so that restarts do not keep raising it.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 
@@ -84,7 +83,7 @@ def _continues(stretch: Stretch, applied_index: Index) -> bool:
 
 
 def _entries_behind(stretch: Stretch, index: Index, term: Term) -> list[Entry]:
-    """The entries that follow the committed entry of this index and term."""
+    """The entries of `stretch` after the committed entry (`index`, `term`). Empty if they conflict with that entry."""
     assert stretch.base is not None and stretch.base <= index, "no entry is missing in between"
     position = index - stretch.base
     entries = stretch.entries[position:]

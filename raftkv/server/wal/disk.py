@@ -40,7 +40,7 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """A file system, as far as the log needs one. All methods raise OSError."""
+    """The file system operations that the log needs. All methods raise OSError."""
 
     @property
     def sector_bytes(self) -> int:
@@ -68,7 +68,7 @@ class Disk(Protocol):
         ...
 
     def free_bytes(self, directory: str) -> int:
-        """What an unprivileged process may still allocate."""
+        """The free space, in bytes, that an unprivileged process may use on the file system of `directory`."""
         ...
 
 
@@ -122,7 +122,7 @@ class RealFile:
 class RealDisk:
     """The machine's own file system.
 
-    Directories stay open once they were synced: a sync must not fail because the process has no descriptor left.
+    A directory is kept open after its first sync, so that later syncs work even if file descriptors have run out.
     """
 
     __slots__ = ("_directories",)

@@ -22,7 +22,7 @@ from raftkv.common.units import Index, NodeId, Term
 from raftkv.server.raft.messages import Entry, HardState
 from raftkv.server.support.checksums import adler32, crc32
 
-# Records.
+# Log records: their kinds, layouts and encoding.
 
 FORMAT_VERSION: Final = 1
 
@@ -41,7 +41,7 @@ _SEGMENT = struct.Struct("<BBQQQQHHQQQQQQ")
 _HARD_STATE = struct.Struct("<BQQQ")
 _ENTRIES = struct.Struct("<BIQ")
 _ENTRY = struct.Struct("<QIB")
-_ONE_ENTRY = struct.Struct("<BIQQIB")  # _ENTRIES and one _ENTRY
+_ONE_ENTRY = struct.Struct("<BIQQIB")  # This is _ENTRIES followed by one _ENTRY, for a record with a single entry.
 _MARK = struct.Struct("<BQQ")
 
 MARK_BYTES: Final = _MARK.size
@@ -95,7 +95,7 @@ class SegmentHeader:
 
 @dataclass(slots=True)
 class LogStart:
-    """Entries up to `index` are not needed any more."""
+    """A log record that says that the entries up to `index` are compacted."""
 
     index: Index
     term: Term
@@ -103,7 +103,7 @@ class LogStart:
 
 @dataclass(slots=True)
 class SnapshotMark:
-    """The whole log was replaced by a snapshot up to and including `index`."""
+    """A log record that says that a snapshot, whose last entry is `index`, has replaced the whole log."""
 
     index: Index
     term: Term
@@ -257,7 +257,7 @@ _DECODERS: Final[dict[int, Callable[[memoryview, int], tuple[Record, int]]]] = {
 }
 
 
-# Frames.
+# Log frames. A frame holds the records of one sync.
 
 MAGIC: Final = b"\xf1Wal"
 ALIGNMENT: Final = 8
@@ -270,12 +270,12 @@ LONG_BYTES: Final = 16 * 1024
 # follows. It is the CRC-32 of these 28 bytes and the body, started from the seed.
 _PREFIX = struct.Struct("<4sIQQI")
 _CHECKSUM = struct.Struct("<I")
-_PLACE = struct.Struct("<QQ")  # The batch number and the offset, at byte 8 of the header.
+_PLACE = struct.Struct("<QQ")  # A frame's sequence number and file offset, from byte 8 of its header.
 # A region with fewer non-zero bytes than this holds no frame. Every frame has more than that in its magic, length,
 # batch number, checksum and record kind alone.
 _USED_BYTES_MIN: Final = 8
-# If the log's last frame is invalid and ends in this many zeros, its write counts as incomplete. Fewer zeros could be
-# part of a record.
+# An invalid last frame that ends in at least this many zero bytes counts as a torn write. Fewer zeros prove nothing,
+# because a complete record can end in them.
 _CUT_BYTES_MIN: Final = 32
 _PADDING = tuple(bytes(-size % ALIGNMENT) for size in range(ALIGNMENT))
 _ZEROS = bytes(64 * 1024)
@@ -350,13 +350,13 @@ def link_of(whole: bytes) -> tuple[int, int]:
 
 
 def checksum_of(whole: bytes) -> int:
-    """The checksum that a frame with this content has."""
+    """Compute the checksum of the encoded frame `whole`, ignoring the checksum stored in its header."""
     seed = int.from_bytes(whole[_PREFIX.size - 4 : _PREFIX.size], "little")
     return crc32(memoryview(whole)[HEADER_BYTES:], crc32(whole[: _PREFIX.size], seed))
 
 
 def has_right_checksum(whole: bytes) -> bool:
-    """Whether the frame is good."""
+    """Whether the checksum in the frame's header matches the frame's content."""
     (checksum,) = _CHECKSUM.unpack_from(whole, _PREFIX.size)
     return int(checksum) == checksum_of(whole)
 

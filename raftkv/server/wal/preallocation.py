@@ -32,7 +32,7 @@ class NextSegment:
         self._disk = disk
         self._directory = directory
         self._free_bytes_refused = -1
-        self._questions = 0  # Counts the calls to `could_prepare`, for _PROBE_EVERY.
+        self._questions = 0  # Counts calls of `could_prepare` after a failure, to space out its test files.
         self.path = join(directory, NEXT_NAME)
         self.refusal = ""
         self.file: File | None = None
@@ -90,7 +90,7 @@ class NextSegment:
         return True
 
     def release(self) -> None:
-        """Forget the file, because it has become a segment."""
+        """Give up the preallocated file without closing it. The log now uses it as a segment."""
         assert self.file is not None, "there is a file to release"
         self.file, self.size_bytes = None, 0
 

@@ -31,7 +31,7 @@ class LogFiles:
     disk: Disk
     directory: str
     replay: Replay
-    end: SegmentEnd  # The end of the last segment.
+    end: SegmentEnd  # Where the frames of the last segment end.
     # The path, offset and repaired content of each frame that had a flipped bit.
     repaired: list[tuple[str, int, bytes]]
     newest: int  # The highest sequence number that any segment has had.
@@ -60,7 +60,7 @@ class Recovered:
     repaired_frames: int = 0  # The number of frames in which a flipped bit was repaired.
     lacks_before: Term = 0  # The member may not vote until its log has an entry of this term (mark.py).
     configuration: bytes = b""  # The encoded Raft membership in effect before the log's first entry (vote.py).
-    # If set, the log had this damage, and this object holds what remains of it (damage.py).
+    # This is set if the log was damaged. The other fields then hold only what could be salvaged (damage.py).
     damage: Corruption | None = None
 
     @property
@@ -74,7 +74,7 @@ class Recovered:
 
 @dataclass(slots=True)
 class Tail:
-    """The position and state from which writing continues."""
+    """The end of a recovered log: the file, offset and state from which the Wal continues to write."""
 
     closed: list[Segment]
     active: Segment
@@ -86,7 +86,7 @@ class Tail:
 
 
 def list_segments(disk: Disk, directory: str) -> list[tuple[int, str]]:
-    """Sequence and name of every segment, oldest first. Raises OSError."""
+    """The sequence number and file name of every segment, oldest first. Raises OSError."""
     names = [(parse_name(name), name) for name in disk.list(directory)]
     return sorted((parsed[0], name) for parsed, name in names if parsed is not None and parsed[0] != mark.SEQUENCE)
 
@@ -109,7 +109,7 @@ def record_newest(disk: Disk, directory: str, sequence: int) -> None:
 
 
 def _recorded_newest(disk: Disk, directory: str) -> int:
-    """The number in the file `newest`; 0 if it has none."""
+    """The newest segment's sequence number according to the file `newest`; 0 if the file is missing or invalid."""
     if NEWEST_NAME not in disk.list(directory):
         return 0
     # The file holds the newest segment's number twice. Otherwise a flipped bit could raise the number, and segments

@@ -65,7 +65,8 @@ class Replay:
         self.segments: list[Segment] = []
         self.batch = 0
         self.seed = 0
-        # True if the next frame must have the number `batch + 1`, and `seed` as its predecessor's checksum.
+        # If True, the next frame must continue the chain: its number must be `batch + 1`, and the checksum that it
+        # stores for the previous frame must be `seed`.
         self._is_chained = False
         self._end = ("", 0)  # The path of the previous segment and the offset at which its frames end.
 
@@ -97,7 +98,7 @@ class Replay:
         self._is_chained = False
 
     def finish(self, path: str) -> None:
-        """End the replay after the last segment. It is damage if an uncompacted entry is in no segment."""
+        """End the replay after the last segment. Record damage if entries are missing that were never compacted."""
         last = self.stretches[-1]
         if not self.damage and last.base is not None and last.base > last.state.start_index:
             missing = f"the entries {last.state.start_index + 1} to {last.base} are in no file"
@@ -140,7 +141,7 @@ class Replay:
             raise corruption(path, 0, f"it belongs to {header.identity}, the files before it to {self.identity}")
         self.identity, segment.size_bytes = header.identity, header.size_bytes
         if self._is_chained:
-            # The state in the header can be compared only if no earlier frame was lost.
+            # The segment header must repeat the state replayed so far. After damage, that state is unreliable.
             has_other_state = not self.damage and header.state != self.stretches[-1].state
             if first.batch != self.batch + 1 or first.seed != self.seed or has_other_state:
                 self.interrupt(corruption(*self._end, f"frames are missing: {segment.name} goes on from a later one"))
@@ -231,7 +232,7 @@ class Replay:
             stretch.base = state.last_index = state.start_index = record.index
             state.start_term = record.term
             self._forget_from(1)
-        # A header with sequence 0 only carries a checksum (frame.begin_check).
+        # A SegmentHeader with sequence number 0 is not a real header. It only carries a checksum (frame.begin_check).
         elif type(record) is SegmentHeader and record.sequence:
             stretch.state, stretch.knows_vote = record.state.copy(), True
             if stretch.base is None:

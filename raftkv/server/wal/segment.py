@@ -1,4 +1,4 @@
-"""A segment: one preallocated file of frames, and what its name says.
+"""Segments, the preallocated files of the write-ahead log, and their file names.
 
 The name contains the sequence number, which goes up by one, so that a missing file is noticed. It also contains the
 index of the first entry that the file may hold, for people who look at the directory. A segment gets its name only once
@@ -19,7 +19,7 @@ from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv.server.wal.frame import MARK_BYTES, padded
 
 NEXT_NAME: Final = "next.tmp"
-PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to test whether there is room.
+PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to test for free disk space.
 NEWEST_NAME: Final = "newest"  # This file holds the newest segment's number, to detect the loss of that segment.
 DAMAGED_SUFFIX: Final = ".damaged"  # The segments of a damaged log get this suffix once a new log has replaced it.
 
@@ -48,7 +48,7 @@ def segment_name(sequence: int, first_index: Index) -> str:
 
 
 def parse_name(name: str) -> tuple[int, Index] | None:
-    """Sequence and first index, or None for a file that is no segment."""
+    """The sequence number and first log index in a segment's file name; None for any other file name."""
     match = _NAME.fullmatch(name)
     return (int(match[1], 16), int(match[2], 16)) if match else None
 

@@ -36,15 +36,15 @@ _MAGIC: Final = b"Vote"
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """The content of the file."""
+    """The content of the file `vote`, a second copy of the member's term, vote and cluster configuration."""
 
     term: Term
     vote: NodeId
-    lacks_before: Term = 0  # Version 0.3.0 stored here, and never cleared, the term that blocks voting (mark.py).
+    lacks_before: Term = 0  # Version 0.3.0 kept the no-vote mark (mark.py) in this field and never cleared it.
     configuration: bytes = b""  # Empty if the configuration is unknown.
 
     def is_newer_than(self, other: "Vote") -> bool:
-        """Whether the member has entered a later term, or has voted in this one, since `other`."""
+        """Whether this has a higher term than `other`, or the same term and a vote that `other` has not cast yet."""
         return self.term > other.term or (self.term == other.term and other.vote == NO_NODE != self.vote)
 
 

@@ -52,7 +52,7 @@ class _Batch:
     state: LogState
     records: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
-    # Once the batch is durable, older segments are not needed for entries from this index on.
+    # The batch overwrites the log from this index on. Once it is durable, older copies of those entries are obsolete.
     replaced_from: Index | None = None
     last_term: Term = 0  # The term of the last entry or snapshot in the batch.
 
@@ -169,7 +169,7 @@ class Wal:
 
     @classmethod
     def open(cls, disk: Disk, directory: str, limits: Limits) -> tuple["Wal", Recovered]:
-        """`read` and `resume` in one step."""
+        """Read an intact log and open it for writing. This calls `read`, then `resume`."""
         return cls.resume(cls.read(disk, directory), limits)
 
     @classmethod
@@ -372,7 +372,7 @@ class Wal:
             if self._failure is None and self._incomplete is None and not self._sealed:
                 self._seal()
         except (NoSpace, DiskFailure):
-            pass  # No caller depends on the final frame.
+            pass  # The closing frame is optional: the log is valid without it.
         finally:
             self._failure = self._failure or f"the log in {self._directory} is closed"
             self._file.close()
@@ -474,7 +474,7 @@ class Wal:
         return _ZEROS[: self._active.size_bytes - end]
 
     def _on_synced(self, batch: _Batch, checksum: int) -> None:
-        """The batch is durable: update the state."""
+        """Update the log's in-memory state after `batch` has become durable."""
         self._batch_number += 1
         self._seed = checksum
         self._synced = batch.state
@@ -509,7 +509,7 @@ class Wal:
         try:
             written = file.pwritev((header, body), 0)
         except OSError as error:
-            # The file is not reused, because a later first frame may be shorter than what this attempt left in it.
+            # Do not reuse the file: a retry may write a shorter frame, and leave bytes of this attempt after it.
             self._next.close()
             self._refuse(error)
         try:
@@ -539,7 +539,7 @@ class Wal:
     def _prepare(self, size_bytes: int = 0) -> None:
         """Preallocate the next segment with the usual size, or with `size_bytes` if that is larger.
 
-        If the disk is full, there is no next file afterwards.
+        A full disk raises no error here; it leaves `_next.file` as None.
         """
         try:
             self._next.prepare(max(self._segment_bytes, size_bytes))
@@ -547,7 +547,7 @@ class Wal:
             self._fail(error)
 
     def _record_start(self, start: LogStart) -> None:
-        """Make the new log start durable in a frame of its own, in the segment's last RESERVE_BYTES if necessary."""
+        """Write and sync a frame that records a compaction. It may use the segment's last RESERVE_BYTES if needed."""
         state = self._synced.copy()
         state.start_index, state.start_term = start.index, start.term
         self._copy_configuration(start.index)

@@ -21,10 +21,10 @@ def add(serialized: bytes) -> FileDescriptor:
 
 
 def message(full_name: str) -> Any:
-    """The class of a message."""
+    """The Python class of the protobuf message type `full_name`."""
     return message_factory.GetMessageClass(POOL.FindMessageTypeByName(full_name))
 
 
 def enum(full_name: str) -> Any:
-    """The wrapper of a top-level enum."""
+    """The Python object for the top-level protobuf enum `full_name`."""
     return EnumTypeWrapper(POOL.FindEnumTypeByName(full_name))

@@ -40,8 +40,8 @@ _NO_LEADER: Final = Status(UNAVAILABLE, "etcdserver: no leader")
 _OUTCOME_UNKNOWN: Final = Status(UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure")
 _TOO_LARGE: Final = Status(INVALID_ARGUMENT, "etcdserver: request is too large")
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-# On this status, clients log in again and retry. A token becomes invalid when its user is changed. If the client's
-# member still accepts the token, another member may refuse the request as `auth_old_revision`, which gets this status.
+# On this status, clients log in again and retry. The error `auth_old_revision` gets it too. That error means that one
+# member accepted the token, but another found that the token's user has since been changed, which invalidates it.
 _INVALID_TOKEN: Final = Status(UNAUTHENTICATED, "etcdserver: invalid auth token")
 # A login gets this status if its user was changed during the login. "Invalid auth token" would be wrong here, because
 # a login has no token yet.

@@ -68,7 +68,7 @@ class Listener(Protocol):
 
 
 class _NoListener:
-    """The listener of a connection that is lost."""
+    """A listener that does nothing. It replaces the real one once the connection is lost."""
 
     def on_request(self, stream: Stream, head: Any) -> None:
         pass
@@ -106,7 +106,7 @@ class Connection(Generic[Head]):
         self.is_closing = False  # True once a GOAWAY was sent; new streams are then refused.
         self.has_failed = False
         self.is_suspended = False
-        self.settings_received = False  # the first frame of a client is its settings (3.4)
+        self.settings_received = False  # A client's first frame must be SETTINGS (RFC 9113, 3.4).
         self.sender = Sender(listener.on_writable)
         self._preface_left = PREFACE
         self._incomplete = b""
@@ -129,7 +129,7 @@ class Connection(Generic[Head]):
 
     @property
     def now_ms(self) -> Milliseconds:
-        """The time of the current `receive`."""
+        """The time that was passed to the latest call of `receive`."""
         return self._flood_guard.now_ms
 
     def data_to_send(self) -> bytes:
@@ -169,20 +169,20 @@ class Connection(Generic[Head]):
         return len(self._incomplete) + (0 if self._block is None else len(self._block[2]))
 
     def fail(self, code: int, reason: str) -> None:
-        """End the connection with a GOAWAY. All streams are over."""
+        """End the connection, and all its streams, with a GOAWAY."""
         self.has_failed = True
         self._incomplete = b""
         self.sender.send_control(frames.goaway(self.last_stream_id, code, reason.encode()))
         self.connection_lost()
 
     def connection_lost(self) -> None:
-        """The transport is closed: all streams are over."""
+        """End all streams, because the transport has closed."""
         streams, self.streams = self.streams, {}
         for stream in streams.values():
             stream.is_done = True
             self._listener.on_reset(stream)
         self.sender.discard_all()  # This includes streams whose response is complete but not sent yet.
-        # Break the reference cycles, because a member rarely runs the cycle collector.
+        # Break the reference cycles, because the server rarely runs Python's garbage collector.
         self._listener = _NoListener()
         self.sender.on_writable = self._listener.on_writable
         self._decoder = HeaderDecoder(_interpret_nothing, HEADER_BLOCK_BYTES_MAX)
@@ -239,7 +239,7 @@ class Connection(Generic[Head]):
         if self.streams.pop(stream.id, None) is not None and not stream.end_stream_received:
             self.sender.send_after(stream, frames.rst_stream(stream.id, frames.NO_ERROR))
 
-    # Received frames.
+    # Methods that process frames from the client.
 
     def _skip_preface(self, data: bytes) -> bytes:
         expected = self._preface_left[: len(data)]

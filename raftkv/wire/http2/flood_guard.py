@@ -80,7 +80,7 @@ class FloodGuard:
     __slots__ = ("_idle_frames", "_pings", "_resets", "earned", "now_ms")
 
     def __init__(self, ping_interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
-        self.now_ms: Milliseconds = 0  # time of the current `receive`
+        self.now_ms: Milliseconds = 0  # The time that was passed to the latest `Connection.receive`.
         # The number of frames that are exempt from the rate limit. The connection adds to it for each request and
         # response.
         self.earned = 0
@@ -91,7 +91,7 @@ class FloodGuard:
     def spend_frame(self) -> None:
         """Count a control frame, such as a window update, that is normal during requests and responses.
 
-        The frame is free while credit from those is left (`earned`). After that, it counts against the rate limit.
+        Each request and response exempts a few such frames (`earned`). Any others count against the rate limit.
         """
         if self.earned > 0:
             self.earned = min(self.earned, _EARNED_MAX) - 1
@@ -99,16 +99,16 @@ class FloodGuard:
             self.spend_idle(1)
 
     def spend_idle(self, count: int) -> None:
-        """Charge `count` frames that belong to no request. An expensive frame can count as several."""
+        """Count frames that belong to no request against the rate limit. An expensive frame can count as several."""
         if not self._idle_frames.take(self.now_ms, count):
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many frames without a request")
 
     def spend_reset(self) -> None:
-        """Charge a stream that was reset or refused before its response."""
+        """Count a stream that was reset or refused before its response against the rate limit for resets."""
         if not self._resets.take(self.now_ms):
             raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many streams are reset")
 
     def on_ping(self, sent_count: int) -> None:
-        """Charge a ping. `sent_count` grows with everything sent except control frames."""
+        """Count a ping against the limits. `sent_count` grows whenever the server sends headers or data."""
         self.spend_frame()
         self._pings.check(self.now_ms, sent_count)

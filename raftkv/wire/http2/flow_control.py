@@ -44,12 +44,12 @@ class Sender:
         self._next_block_prefix = b""
 
     def data_to_send(self) -> bytes:
-        """All ready frames, joined."""
+        """Remove the frames that are ready to be written, and return them as one byte string."""
         ready, self._ready = self._ready, []
         return ready[0] if len(ready) == 1 else b"".join(ready)
 
     def send_control(self, encoded: bytes) -> None:
-        """Send frames that need no window."""
+        """Send frames that are not subject to flow control."""
         self._ready.append(encoded)
 
     def send_response(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
@@ -119,7 +119,7 @@ class Sender:
             self.send_headers(stream, block, _LAST)
 
     def send_after(self, stream: Stream, encoded: bytes) -> None:
-        """Send a frame after everything else of the stream."""
+        """Send a frame once the stream's queued data and trailers have been sent."""
         if stream.id in self._queued:
             self._frames_after[stream.id] = encoded
         else:
@@ -148,7 +148,7 @@ class Sender:
         return len(self._queued)
 
     def queued_stream(self, stream_id: int) -> Stream | None:
-        """The stream if it has queued data, even if its response is complete."""
+        """The stream with this id if it still has unsent data, even after its response has ended; otherwise None."""
         return self._queued.get(stream_id)
 
     def change_initial_window(self, size_bytes: int) -> None:

@@ -22,7 +22,7 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 HAS_PRIORITY: Final = 0x20
 
-# Settings.
+# The identifiers of the parameters in a SETTINGS frame.
 HEADER_TABLE_SIZE: Final = 1
 ENABLE_PUSH: Final = 2
 MAX_CONCURRENT_STREAMS: Final = 3
@@ -42,7 +42,7 @@ COMPRESSION_ERROR: Final = 9
 ENHANCE_YOUR_CALM: Final = 11
 HTTP_1_1_REQUIRED: Final = 13
 
-FRAME_BYTES_MAX: Final = 16_384  # the default limit, which we leave as it is
+FRAME_BYTES_MAX: Final = 16_384  # This is HTTP/2's default maximum frame size. The server does not raise it.
 WINDOW_BYTES_DEFAULT: Final = 65_535
 WINDOW_BYTES_MAX: Final = 2**31 - 1
 STREAM_ID_MAX: Final = 2**31 - 1

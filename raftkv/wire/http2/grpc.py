@@ -37,11 +37,11 @@ class Failure(NamedTuple):
 
 
 class RequestHead(NamedTuple):
-    """The header block of a request. `refusal`: the failure to respond with, if it cannot be served."""
+    """The parsed headers of a request. If the request cannot be served, `refusal` is the failure to respond with."""
 
     path: str
     metadata: dict[str, str]
-    timeout_ms: Milliseconds  # 0: none
+    timeout_ms: Milliseconds  # 0 means that the call has no deadline.
     is_grpc: bool
     is_gzip: bool  # messages may be compressed; like etcd, no other encoding is accepted
     refusal: Failure | None
@@ -113,7 +113,7 @@ class MessageReader:
         self._incomplete.clear()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that are complete after `data`. Raises MessageError."""
+        """Add `data` to the body, and return the messages that it completes. Raises MessageError."""
         size = len(data)
         if not self._incomplete and size >= MESSAGE_PREFIX_BYTES and not data[0]:
             # Nearly always one frame holds exactly one message.
@@ -172,7 +172,7 @@ def prefixed(message: bytes) -> bytes:
 
 
 def prefix_of(size_bytes: int) -> bytes:
-    """The prefix of a message that is sent in parts."""
+    """The gRPC length prefix alone, for a message of this size that is sent in parts."""
     return b"\0" + size_bytes.to_bytes(4, "big")
 
 

@@ -19,13 +19,13 @@ Head = TypeVar("Head")
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table
 FIELD_OVERHEAD_BYTES: Final = 32
-CACHE_BYTES_MAX: Final = 64 * 1024  # per connection: cached blocks and their fields
+CACHE_BYTES_MAX: Final = 64 * 1024  # This limits each connection's cache of decoded header blocks.
 _CACHED_STRINGS_MAX: Final = 1024
 _STATIC: Final[tuple[Field, ...]] = tuple(HeaderTable.STATIC_TABLE)
 
 
 class HeaderError(Exception):
-    """The block cannot be decoded. Then no later block of this connection can be, either."""
+    """A header block cannot be decoded. The connection's later header blocks cannot be decoded either."""
 
 
 class HeaderListTooLarge(HeaderError):
@@ -62,7 +62,7 @@ class HeaderDecoder(Generic[Head]):
         if size_bytes > CACHE_BYTES_MAX // 8:
             return
         if self._cache_bytes + size_bytes > CACHE_BYTES_MAX:
-            self._clear_cache()  # blocks in use are soon cached again
+            self._clear_cache()  # This is cheap: header blocks that the client still uses are soon cached again.
         self._cache[block] = head
         self._cache_bytes += size_bytes
 
@@ -119,7 +119,7 @@ class HeaderDecoder(Generic[Head]):
         return (name, value), position
 
     def _insert(self, field: Field) -> None:
-        self._clear_cache()  # all indexes have changed
+        self._clear_cache()  # An insertion shifts the dynamic table's indexes, which cached blocks refer to.
         size_bytes = len(field[0]) + len(field[1]) + FIELD_OVERHEAD_BYTES
         self._shrink(self._table_bytes_max - size_bytes)
         if size_bytes <= self._table_bytes_max:

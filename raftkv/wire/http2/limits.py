@@ -5,7 +5,7 @@ from typing import Final
 STREAM_WINDOW_BYTES: Final = 1024 * 1024
 CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
 HEADER_BLOCK_BYTES_MAX: Final = 64 * 1024
-RESETS_BURST: Final = 4096  # a client whose deadlines all pass together resets all its streams
+RESETS_BURST: Final = 4096  # This is high because a client resets all its streams if their deadlines pass at once.
 RESETS_PER_SECOND: Final = 512
 IDLE_FRAMES_BURST: Final = 1024
 IDLE_FRAMES_PER_SECOND: Final = 128

@@ -7,7 +7,7 @@ from typing import Any
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """A request and its response. `context` belongs to the listener."""
+    """A request and its response. The connection's listener may keep its own data in `context`."""
 
     id: int
     receive_left: int
