@@ -32,9 +32,9 @@ class LongRanges:
         self._task: asyncio.Task[None] | None = None
 
     def tick(self) -> None:
-        """Call it several times a second."""
+        """Start indexing the ranges that peers have indexed, if that is due. Call it several times a second."""
         loop = asyncio.get_running_loop()
-        # A member that is not ready has to catch up first.
+        # Indexing waits until this member is ready to serve clients, so that it can catch up first.
         if self._task is None and loop.time() >= self._next_at and self._api.view.readiness()[0]:
             self._task = loop.create_task(self._run())
 

@@ -62,7 +62,7 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
 
 
 async def _try_to_save(member: Member) -> tuple[str, Path | None]:
-    """Returns the outcome for the operator, and the file if one was saved."""
+    """Try to save the store as a backup. Returns a message for the operator, and the backup's path or None."""
     if member.directory_watch.is_moved:
         # Save nothing: that would create a directory at the old path, which would be in the way when the operator moves
         # the original back. If the moved directory is deleted later, the data is saved then.
@@ -99,7 +99,7 @@ async def _commit(member: Member) -> None:
 
 
 async def _write_backup(member: Member) -> tuple[Path, int]:
-    """Returns the file and its revision. Raises OSError, RaftKVError."""
+    """Write the store to a backup file. Returns its path and its revision. Raises OSError, RaftKVError."""
     folder = member.directory.path
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     target = folder / time.strftime(f"{RESCUED_PREFIX}%Y-%m-%dT%H%M%SZ.rkv", time.gmtime())
@@ -113,7 +113,7 @@ async def _write_backup(member: Member) -> tuple[Path, int]:
 
 
 def _finish(partial: Path, target: Path) -> None:
-    """Turn the copied store file into a backup by appending a trailer. The disk may have no room for another copy."""
+    """Append a trailer to make the copied store file a backup. This works in place, as a second copy may not fit."""
     with partial.open("r+b") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         file.write(trailer(file.tell(), digest))

@@ -85,7 +85,7 @@ def run(config: DaemonConfig) -> int:
     try:
         check_no_foreign_content(Path(config.data_dir))
         if not config.join and load_membership(Path(config.data_dir)) is None:
-            found(config)  # raises ConfigError before any file is created
+            found(config)  # Check the bootstrap settings now, so that a ConfigError leaves no files behind.
         with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
             audit_notes.report(directory.path)
             run_preflight(directory.path, config.limits)
@@ -142,7 +142,7 @@ def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory
 
 
 async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
-    """Run the member until the process exits here. Raises RaftKVError if it cannot start."""
+    """Run the member, and exit the process when it has stopped. Raises RaftKVError if it cannot start."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR2, cycle_level)
     # Shorten the time for which another thread can keep the GIL while the event loop waits. The default is 5 ms.
@@ -203,8 +203,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
-        # The loop now restarts the member, even if it was removed from the cluster. `prepare_membership` then checks
-        # whether an operator has added it back, which may have happened while it was down.
+        # The `while` loop now restarts the member, even if it was removed from the cluster. An operator may have added
+        # it back while it was down, and `prepare_membership` checks for that.
         if member.rejected.done():
             forget_membership(directory, membership)
 

@@ -49,9 +49,9 @@ class AdminRequest(NamedTuple):
     done: Done
     caller: Caller
     is_abandoned: Callable[[], bool]
-    # Unlike `is_abandoned`, this function may still be called after the request is answered. It is used to notice that
-    # a client has disconnected while its backup is open. The etcd API keeps the default, because its snapshot stream
-    # closes the backup itself.
+    # This tells whether the client has disconnected, so that a backup that it left open can be closed. Unlike
+    # `is_abandoned`, it may be called after the request is answered. The etcd API does not set it, because its snapshot
+    # stream closes the backup itself.
     is_disconnected: Callable[[], bool] = lambda: False
 
 
@@ -151,7 +151,7 @@ def _await_copy(
 ) -> None:
     """Answer a backup request when the copy of the store is complete.
 
-    With `reports_progress`, the next progress report of the copy also counts as an answer.
+    With `reports_progress`, answer earlier, with the next progress report of the copy.
     """
 
     api.backups.note_client(backup_id, request.is_disconnected)

@@ -49,7 +49,7 @@ AUDITED: Final[dict[int, Row]] = {
     pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
     pools.POOL_CONFIGURE: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_DELETE: Row("pool.delete", 2),
-    # A release is audited only if it ends a pool request that belongs to another user.
+    # Releasing resources of a pool is audited only if another user had requested them.
     pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),
     # A transaction is audited only if it breaks a lock, that is, deletes the holder's key by force. `begin` reduces it
     # to [TXN, key, fencing token], and the positions in this Row refer to that list.
@@ -92,8 +92,8 @@ _DEPTH_SHOWN_MAX: Final = 4
 
 OnAnswer = Callable[[Answer], None]
 
-# This holds a hash of each recently audited write, by session and sequence. A client repeats a write whose answer was
-# lost, and the repetition must not get a second line.
+# This holds a hash of each recently audited write, by client session and sequence number. A client retries a write
+# whose answer was lost, and the retry must not get a second audit line.
 _answered: Final[OrderedDict[tuple[bytes, int], int]] = OrderedDict()
 
 

@@ -71,10 +71,10 @@ class EventWaiter:
             self._changed.clear()
             await self._changed.wait()
         batches, self._batches = self._batches, []
-        self._api.service.run_queue.schedule()  # The buffer is empty again, so the watch hub may deliver more events.
+        self._api.service.run_queue.schedule()  # The buffer is empty again, so let the delivery of events resume.
         return [event for batch in batches for event in batch]
 
-    # Callbacks of the watch hub, which delivers the events.
+    # The watch service calls these methods to deliver events.
 
     @property
     def takes_events(self) -> bool:

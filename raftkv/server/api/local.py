@@ -101,7 +101,7 @@ class LocalApi:
         done(failure(TransferRefused(f"there is no member {target!r}")))
 
     def timeout_ms(self, client_timeout_ms: Milliseconds) -> Milliseconds:
-        """The timeout of a request, given the client's own (0: none)."""
+        """A request's timeout: the smaller of this member's and the client's. The client's is 0 if it has set none."""
         return min(client_timeout_ms or self.request_timeout_ms, self.request_timeout_ms)
 
     def end_waits(self) -> None:

@@ -30,7 +30,7 @@ FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers",
 # `collect` waits this long for the reports of the other members. If a member has not answered by then, its previous
 # report is used.
 PATIENCE_S: Final = 0.2
-# `collect` waits this long, not PATIENCE_S, if some member's last report is missing or older than REPORT_AGE_S_MAX.
+# `collect` waits this long for the other members' reports if it has no recent one (REPORT_AGE_S_MAX) from some member.
 FIRST_PATIENCE_S: Final = 0.7
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
@@ -44,7 +44,7 @@ _SILENT: Final = "it is connected, but does not react"
 
 @dataclass(slots=True)
 class MemberReport:
-    """What is known of one member. `figures` is empty if it runs an older version or has never answered."""
+    """The status that a member last reported. `figures` is empty if it runs an older version or has never answered."""
 
     is_reachable: bool
     figures: Mapping[str, Any]

@@ -143,7 +143,7 @@ class MemberStatusView:
 
     @property
     def revision(self) -> Revision:
-        """The revision that is applied here."""
+        """The latest store revision that this member has applied."""
         return self._storage.store.revision
 
     @property
@@ -260,8 +260,8 @@ class MemberStatusView:
     def _lacks(self) -> str:
         """Which data this member still has to receive: "entries" (of the Raft log), "store", or "" for none.
 
-        A member may be rebuilding its store from a log that has lost entries. It then reports "entries", because the
-        rebuild waits for them.
+        If the store is being rebuilt from a log that has lost entries, both are missing. The result is then "entries",
+        because the rebuild waits for them.
         """
         if self._raft.lacks_before and not self._raft.lacks_store:
             return "entries"
@@ -330,7 +330,7 @@ class MemberStatusView:
         await ask(self._service.submit, command, self._service.deadline(READ_TIMEOUT_MS))
 
     async def hash_content(self, revision: Revision) -> ContentHash:
-        """The hash of all data at a revision; 0: the current one. Raises RaftKVError."""
+        """The hash of all data at `revision`, or at the current revision if that is 0. Raises RaftKVError."""
         return await self._hashing.hash_content(revision)
 
     def errors(self) -> list[str]:

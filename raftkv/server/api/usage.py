@@ -117,7 +117,7 @@ class Usage:
             service.access.check(command, *caller)
         except RaftKVError:
             return False
-        # The store says whether authentication is on. While the store is damaged or not filled yet, access is denied.
+        # Without an intact store, this member cannot know whether authentication is on. So it denies access.
         return service.no_store is None
 
     def _count_unless_recent(self, seconds: float, durations: int) -> None:
@@ -153,7 +153,7 @@ class Usage:
         return task
 
     async def close(self) -> None:
-        """Stop counting. Call it before the store is closed."""
+        """Cancel the store scan and pending reports. Call it before the store is closed."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

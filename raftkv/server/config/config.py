@@ -48,7 +48,7 @@ class DaemonConfig:
     advertise_peer: str
     listen_metrics: tuple[str, ...]  # empty when it was not given
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
-    join: tuple[str, ...]  # client addresses; empty when it was not given
+    join: tuple[str, ...]  # The client addresses of the cluster to join; empty without --join.
     found_without: tuple[str, ...]  # The cluster is bootstrapped without waiting for these initial members.
     join_user: str | None = field(repr=False)
     cert_file: str | None
@@ -154,7 +154,7 @@ def ignored_etcd_variables(environment: Mapping[str, str]) -> list[str]:
     )
 
 
-# Where values come from.
+# Reading settings from the configuration file and the environment.
 
 
 def _find_file(flags: Mapping[str, Any], environment: Mapping[str, str], directory: Path) -> tuple[Path | None, str]:
@@ -300,7 +300,7 @@ def _make_limits(values: Mapping[str, Any], given: Mapping[str, Any]) -> Limits:
     try:
         return Limits(**chosen)
     except AssertionError as error:
-        # Limits asserts that its values are consistent. Here they come from the user, so a failure is no bug.
+        # The Limits class asserts that its values are consistent. A failure here is a user error, not a bug.
         raise ConfigError(f"the limits contradict each other: {error}") from None
 
 
@@ -324,7 +324,7 @@ def _is_loopback(address: str) -> bool:
         return host.lower() == "localhost"
 
 
-# Texts for messages.
+# Helpers that format error messages.
 
 
 def _label(setting: Setting, given: _Given | None) -> str:

@@ -105,7 +105,7 @@ def read_path(raw: Any) -> str:
 
 
 def read_address(raw: Any) -> str:
-    """HOST:PORT, normalized by split_address."""
+    """Parse HOST:PORT, and return it as normalized by `split_address`."""
     if not isinstance(raw, str):
         raise ValueError("must be HOST:PORT")
     try:
@@ -118,7 +118,7 @@ def read_address(raw: Any) -> str:
 
 
 def read_addresses(raw: Any) -> tuple[str, ...]:
-    """HOST:PORT,HOST:PORT, or a list in the file."""
+    """Parse addresses, given as the text HOST:PORT,HOST:PORT or as a list in the TOML file."""
     texts = raw.split(",") if isinstance(raw, str) else raw
     if not isinstance(texts, list | tuple) or not texts:
         raise ValueError("must be HOST:PORT")
@@ -126,7 +126,7 @@ def read_addresses(raw: Any) -> tuple[str, ...]:
 
 
 def read_names(raw: Any) -> tuple[str, ...]:
-    """NAME,NAME, or a list in the file."""
+    """Parse names, given as the text NAME,NAME or as a list in the TOML file."""
     texts = [text.strip() for text in raw.split(",")] if isinstance(raw, str) else raw
     if not isinstance(texts, list) or not texts or not all(map(is_name, texts)):
         raise ValueError("must be NAME,NAME,...")
@@ -134,7 +134,7 @@ def read_names(raw: Any) -> tuple[str, ...]:
 
 
 def read_members(raw: Any) -> Mapping[str, str]:
-    """n1=HOST:PORT,n2=HOST:PORT, or a table in the file, as a mapping."""
+    """Parse member names and addresses, given as the text n1=HOST:PORT,n2=HOST:PORT or as a table in the TOML file."""
     if isinstance(raw, str):
         pairs = [tuple(part.strip().partition("=")[::2]) for part in raw.split(",") if part.strip()]
     elif isinstance(raw, dict):
@@ -176,7 +176,7 @@ def read_on_off(raw: Any) -> bool:
 
 
 def read_count(raw: Any) -> int:
-    """A positive integer, as number or text."""
+    """Parse a positive integer, given as a number or as text."""
     number = int(raw) if isinstance(raw, str) and raw.isascii() and raw.strip().isdigit() else raw
     if type(number) is not int or not 0 < number <= NUMBER_MAX:
         raise ValueError("must be a positive integer")
@@ -194,7 +194,7 @@ def read_size(raw: Any) -> int:
 
 
 def read_rate(raw: Any) -> int:
-    """Like read_size, per second; 0: no limit."""
+    """Parse a rate in bytes per second, written like a size (`read_size`). 0 means no limit."""
     if raw == 0 or (isinstance(raw, str) and raw.strip() == "0"):
         return 0
     try:
@@ -218,7 +218,7 @@ def read_heartbeat(raw: Any) -> int:
 
 
 class OneOf:
-    """Reads one of the given words."""
+    """A parser for a setting whose value must be one of `words`."""
 
     def __init__(self, words: tuple[str, ...]) -> None:
         self.words = words
@@ -240,8 +240,7 @@ _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_members: "N1=HOST:PORT,...",
     read_login: "NAME:PASSWORD",
     read_on_off: "on|off",
-    # Every flag that `read_count` parses is in milliseconds. The other settings that it parses are limits, which have
-    # no flags.
+    # `read_count` parses durations in milliseconds, and limits. Limits have no flags, so MS fits all its flags.
     read_count: "MS",
     read_heartbeat: "MS",
     read_rate: "SIZE",

@@ -28,12 +28,12 @@ LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"
 
 LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
 
-IDLE_S: Final = 120.0  # The names are kept for this long after the last request.
+IDLE_S: Final = 120.0  # The catalog keeps its lock and queue names for this long after the last console request.
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
-# The scan for locks first reads only this many keys of each lease. That is enough to recognize a lease that holds a
-# queue's finished jobs. Such a lease can have very many keys, so the scan skips them.
+# A lease can have very many keys that are not locks, namely a queue's finished jobs. The scan for locks first reads
+# only this many keys of each lease, which is enough to recognize such jobs and skip the rest of them.
 FIRST_KEYS: Final = 8
 
 # This matches the last path segment of a lock holder's or waiter's key: the lease id, a random number, and a suffix
@@ -74,21 +74,21 @@ class Catalog:
         self._api = api
         self._owners: dict[bytes, Name] = {}  # The lock, semaphore, barrier or queue that each key belongs to.
         self._counts: dict[Name, int] = {}
-        # The queues whose wake-up key NAME/bell was seen. That key is always seen before the keys of the queue's
-        # workers.
+        # The names of the queues whose key NAME/bell (which wakes their workers) was found. The catalog always finds
+        # that key before the keys of the queue's workers.
         self._bells: set[bytes] = set()
         self._locks: list[Name] = []
         self._queues: list[Name] = []
         self._machine_keys: dict[bytes, Name] = {}  # Maps the key of a worker or a drained machine to its queue.
-        self._revision: Revision = 0  # The names reflect at least this revision.
+        self._revision: Revision = 0  # The lists of locks and queues are up to date as of this revision.
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
         self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}
         self._used_at = 0.0
-        self._listeners: dict[str, set[Listener]] = {}  # The key is the subject: LOCKS, JOBS, POOLS or TRAINING.
+        self._listeners: dict[str, set[Listener]] = {}  # Change listeners, by LOCKS, JOBS, POOLS or TRAINING.
 
     async def open(self, what: str) -> bool:
-        """Keep the names up to date from now on. Returns whether the search for `what` (LOCKS or JOBS) is done."""
+        """Start tracking lock and queue names. Returns whether the initial scan for `what` (LOCKS or JOBS) is done."""
         self._start()
         with suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S):

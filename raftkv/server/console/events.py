@@ -45,7 +45,7 @@ class _Source(Protocol):
     has_ended: bool
 
     def take(self) -> bytes:
-        """The messages since the last call."""
+        """Return the server-sent events for the changes since the last call."""
         ...
 
     def close(self) -> None: ...
@@ -204,7 +204,7 @@ class _PrefixChanges:
             if watcher is not None:
                 self._api.service.watch_service.close(watcher)
 
-    # Callbacks of the watches.
+    # The watch service calls these methods for this stream's watches.
 
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         if self._is_closed:

@@ -1,4 +1,4 @@
-"""The usage by tenant, summed over the job queues that the user may read."""
+"""Console route for the resources that each tenant's jobs have used, summed over the queues that the user may read."""
 
 import time
 from typing import Final

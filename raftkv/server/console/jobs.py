@@ -129,7 +129,7 @@ async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
 
 
 async def show_queue(call: RouteCall, queue_id: str) -> Json:
-    """One queue.
+    """Show one queue.
 
     For a job queue, the answer also says whether it is paused, and which machines it has stopped giving jobs to ("set
     aside") after repeated failures.
@@ -221,7 +221,7 @@ class _Page:
 
 
 def _unpack(document: KeyValue) -> Job | None:
-    """The job in a document; None if the key holds something else."""
+    """Decode the job stored in this key-value; None if the value is not a job."""
     try:
         return unpack_job(document)
     except (ValueError, TypeError, LookupError, AttributeError):
@@ -248,7 +248,7 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
 
 
 def _cursor(number: bytes) -> int:
-    """Parse a number of the cursor that marks the end of the previous page; 0 if empty. Raises InvalidRequest."""
+    """Parse one numeric field of a page cursor; 0 if the field is empty. Raises InvalidRequest."""
     if not (number.isdigit() or not number) or len(number) > 18:
         raise InvalidRequest("after must be the next of a page of jobs")
     return int(number or 0)
@@ -263,7 +263,7 @@ async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -
     index = await call.console.within(
         ORDER_TIMEOUT_S, ("states", call.caller, prefix), partial(_snapshot, call, prefix)
     )
-    if index is None:  # The index is still being corrected for jobs that older clients have changed.
+    if index is None:  # The index by state is not ready: changes by older clients are still being added to it.
         if call.after:
             raise TimeoutError
         return await _newest(call, prefix, found)
@@ -286,8 +286,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
-        # For a plain read, the member sorts the jobs by create revision in small steps. A transaction is avoided: if
-        # the store changed during those steps, it would have to sort all jobs again in one long, blocking step.
+        # Use a plain read, for which the member sorts the jobs by create revision in small steps. In a transaction, a
+        # concurrent write would force the member to sort them all again in one long, blocking step.
         return range_result(await call.kv._read(wanted, False, None))
 
     async def read_newest(limit: int, before: int) -> RangeResult:
@@ -306,9 +306,8 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
         documents = await read_newest(limit, before)
         if documents.more and not _complete_revisions(documents):
             documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
-        # Even the read with the larger limit may return only some of the keys of a single create revision. That happens
-        # only if another program has created more keys in one revision than a batch of jobs can have. The keys that
-        # were read are then used anyway.
+        # If the read did not cover even one create revision in full, use the keys that it did return. That happens only
+        # if another program has created more keys in one revision than a batch of jobs can have.
         complete = _complete_revisions(documents) or documents.kvs
         places = {(each.create_revision, order_of(each)): each for each in complete}
         for place in sorted(places, reverse=True):
@@ -423,7 +422,7 @@ async def read_log(call: RouteCall, queue_id: str, job_id: str) -> Json:
 
 
 async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:
-    """Cancel, retry or release a job. The answer is the job after that."""
+    """Cancel, retry or release a job. Returns the updated job."""
     kind, name = _queue_of(queue_id)
     action = call.body.get("action")
     if action not in ACTIONS:

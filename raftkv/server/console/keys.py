@@ -17,8 +17,8 @@ PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
 # A page ends early once its values add up to this size. The values are read only to show their sizes.
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-# A listing shows keys with a common prefix as one folder, and skips them. The read after a folder fetches only this
-# many keys, because its first key probably starts another folder, whose keys would be skipped too.
+# A listing shows all keys with a common prefix as one folder, so it needs only the first of them. After a folder, the
+# next read fetches only this many keys, because another folder probably follows.
 FOLDER_KEYS: Final = 4
 
 
@@ -82,7 +82,7 @@ def _item(kv: KeyValue) -> Json:
 
 
 async def show(call: RouteCall, key_id: str) -> Json:
-    """One key."""
+    """Return the details of one key, for its page in the console."""
     key = from_id(key_id)
     if not key:
         raise InvalidRequest("the id of the key is empty")

@@ -37,7 +37,7 @@ NAMES_PER_STEP: Final = 1_000
 
 
 async def list_(call: RouteCall) -> Json:
-    """The locks by name, optionally those whose name contains `search`."""
+    """List the locks, sorted by name. With `search`, list only those whose name contains it."""
     catalog = call.console.catalog
     is_complete = await catalog.open(LOCKS)
     names, last = await find_names(call, catalog.locks(_name_of(call.after) if call.after else None))
@@ -91,7 +91,7 @@ def _name_of(key: bytes) -> Name:
 
 
 async def show(call: RouteCall, lock_id: str) -> Json:
-    """One lock, semaphore or barrier, with its queue."""
+    """Show one lock, semaphore or barrier, with its holders and waiters."""
     name = _name_of(from_id(lock_id))
     found = await _summary(call, name, QUEUE_LISTED)
     if found is None:

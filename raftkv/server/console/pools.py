@@ -25,7 +25,7 @@ EXPLAINED_MAX: Final = 10
 
 
 async def list_(call: RouteCall) -> Json:
-    """The pools by name."""
+    """List the resource pools, sorted by name."""
     pools = await list_pools(call.kv)
     after = call.after.decode(errors="replace")
     rest = [pool for pool in pools if pool.name > after]
@@ -71,7 +71,7 @@ async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None
         firsts.setdefault(request.tenant, request)
     others = [request for request in waiting if request is not firsts[request.tenant]]
     for request in [*firsts.values(), *others][:EXPLAINED_MAX]:
-        with suppress(PoolRequestNotFound):  # it has ended since the listing
+        with suppress(PoolRequestNotFound):  # The request has ended since it was listed.
             explained = await pool.explain(request.id)
             request.details["latest_start"] = explained.details.get("latest_start", {})
             if request is firsts[request.tenant]:
@@ -106,7 +106,7 @@ def _row(request: PoolRequest, pool: str, since: float | None) -> Json:
 
 
 def explain_wait(request: PoolRequest) -> str:
-    """Why a request waits, in sentences."""
+    """Explain to the user why a request for a pool's resources is still waiting."""
     return " ".join([_reason(request), *describe_shares(request), describe_latest_start(request)]).rstrip()
 
 

@@ -74,7 +74,7 @@ async def _row(call: RouteCall, name: bytes, item: bytes) -> Json | None:
 
 
 async def show(call: RouteCall, name: bytes, item: bytes) -> Json:
-    """One item."""
+    """Return the details of one item of a plain queue."""
     row = await _row(call, name, item)
     found = await _read(call, name, item)
     if row is None or found is None:

@@ -12,7 +12,7 @@ from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 
 
 async def list_(call: RouteCall) -> Json:
-    """The runs by id."""
+    """List the distributed training runs, sorted by id."""
 
     async def read(found: FoundRun) -> Json:
         return await _run(call, await read_run(call.kv, found))
@@ -27,7 +27,7 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def show(call: RouteCall, run_id: str) -> Json:
-    """The run with its current round."""
+    """Show one training run with its current rendezvous round."""
     run = from_id(run_id).decode(errors="replace")
     found = await show_run(call.kv, run)
     if not found:

@@ -26,13 +26,13 @@ CATCH_UP_TIMEOUT_S: Final = 1.0
 
 Route: TypeAlias = Callable[..., Awaitable[Json]]
 
-# The routes that need no login, by their path below API.
+# The routes that need no login, by their path below /api/v1/.
 SESSION_ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "session": {"GET": BrowserSession.describe},
     "login": {"POST": BrowserSession.log_in},
     "logout": {"POST": BrowserSession.log_out},
 }
-# The other routes, by their path below API. A star matches any one path segment.
+# The routes not in SESSION_ROUTES, by their path below /api/v1/. A star matches any one path segment.
 ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "cluster": {"GET": cluster.show},
     "charts": {"GET": cluster.charts},

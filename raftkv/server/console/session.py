@@ -38,7 +38,7 @@ class BrowserSession:
         self._address = remote_address(request.transport)
 
     async def caller(self) -> Caller:
-        """The user who asks. Raises RaftKVError without a valid login, if one is needed."""
+        """The user who sent the request. Raises RaftKVError if a login is required and there is no valid one."""
         access = self._api.service.access
         if not access.is_on:
             return at_address(ANONYMOUS, self._address)
@@ -103,7 +103,7 @@ class BrowserSession:
         }
 
     async def _user(self) -> str | None:
-        """The user who asks; None without a valid login."""
+        """The user who sent the request; None without a valid login."""
         try:
             return (await self.caller()).user
         except RaftKVError:

@@ -15,10 +15,10 @@ T = TypeVar("T")
 
 
 class PageWatches(Protocol):
-    """The watches of one open page that shows keys (events.py)."""
+    """The watches that the console has opened for one browser page that lists keys (events.py)."""
 
     def includes(self, key: bytes) -> int:
-        """How many of the page's watches include the key."""
+        """How many of this browser page's watches cover the key."""
         ...
 
 

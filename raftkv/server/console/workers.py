@@ -34,7 +34,7 @@ class _Machine:
     drains: dict[bytes, DrainedMachine] = field(default_factory=dict)
     resources: dict[str, Any] = field(default_factory=dict)
     records: dict[str, MachineRecord] = field(default_factory=dict)
-    """The resources that each worker publishes, by worker name.
+    """The record in which each worker publishes its resources, by worker name.
 
     Only `raftkv job work` publishes such a record. It writes the same record to each of its queues.
     """
@@ -77,11 +77,11 @@ class _Machine:
 
 
 async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
-    """The machines by name, and whether all queues were found."""
+    """The worker machines by name, and whether the catalog has finished its scan for queues."""
     catalog, machines = call.console.catalog, dict[str, _Machine]()
     is_complete = await catalog.open(JOBS)
     for queue in catalog.queues_of_machines():
-        await asyncio.sleep(0)  # Reads of the local state never yield, so this lets other requests run.
+        await asyncio.sleep(0)  # Let other requests run. The reads below are local and never yield.
         if not may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix)):
             continue
         table = JobTable(call.kv, queue.prefix)

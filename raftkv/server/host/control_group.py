@@ -19,7 +19,7 @@ Read = Callable[[str], str | None]
 CPU_INTERVAL_SECONDS: Final = 10
 THROTTLED_PERCENT_MAX: Final = 25
 
-_LIMIT_MAX: Final = 2**60  # v1 writes "no limit" as a number near 2^63
+_LIMIT_MAX: Final = 2**60  # A larger value means "no limit", which cgroup v1 writes as a number near 2^63.
 _NO_SWAP: Final = re.compile(r"^SwapTotal: +0 kB$", re.MULTILINE)
 # These memory.stat counters are memory that the kernel can reclaim: its own caches, and the page cache (which includes
 # the files of the store and the log).
@@ -38,7 +38,7 @@ class GroupMemory(NamedTuple):
 
 
 def folders_of(controller: str, read: Read = read_text) -> list[str]:
-    """The directories of this process's group and its ancestors, as far as they are visible."""
+    """The directories of this process's cgroup and its ancestors, as far as they are visible."""
     groups = {}
     for line in (read("/proc/self/cgroup") or "").splitlines():
         _, _, rest = line.partition(":")
@@ -59,7 +59,7 @@ def folders_of(controller: str, read: Read = read_text) -> list[str]:
 
 
 def read_memory(read: Read = read_text) -> GroupMemory | None:
-    """The smallest memory limit of this process's group and its ancestors, or None if there is no limit."""
+    """The smallest memory limit of this process's cgroup and its ancestors, or None if there is no limit."""
     found = []
     is_swapless = _NO_SWAP.search(read("/proc/meminfo") or "") is not None
     for folder in folders_of("memory", read):
@@ -78,7 +78,7 @@ def read_memory(read: Read = read_text) -> GroupMemory | None:
 
 
 def read_memory_used(folder: str, read: Read = read_text) -> int:
-    """The bytes that all processes of the group use, without the memory that the kernel can reclaim."""
+    """The bytes that all processes of the cgroup use, without the memory that the kernel can reclaim."""
     used_bytes = _number(read(f"{folder}/memory.current") or read(f"{folder}/memory.usage_in_bytes")) or 0
     counts = _counts(read(f"{folder}/memory.stat"))
     # In cgroup v1, the usage includes child cgroups. The total_* counters include them too, so they are preferred.
@@ -97,7 +97,7 @@ def _counts(text: str | None) -> dict[str, int]:
 
 
 class CpuQuota:
-    """Watches how often this process was stopped because its group had used up its CPU quota."""
+    """Watches how often this process was stopped because its cgroup had used up its CPU quota."""
 
     def __init__(self, now: Callable[[], float], read: Read = read_text) -> None:
         """`now` is in seconds, monotonic."""
@@ -111,7 +111,7 @@ class CpuQuota:
         self.throttled_percent: int | None = None
 
     def tick(self) -> None:
-        """Call it at least once a second."""
+        """Measure the CPU throttling if a measurement is due. Call it at least once a second."""
         if self._now() < self._next_at:
             return
         self._next_at = self._now() + CPU_INTERVAL_SECONDS

@@ -28,7 +28,7 @@ def raise_open_files_limit() -> None:
 
 
 def soft_limit(which: int) -> int | None:
-    """One of the limits of this process (getrlimit(2)); None if there is none."""
+    """This process's soft limit for the resource `which` (getrlimit(2)); None if it is unlimited."""
     soft, _ = resource.getrlimit(which)
     return None if soft == resource.RLIM_INFINITY else soft
 

@@ -20,7 +20,7 @@ INTERVAL_SECONDS_MAX: Final = 600.0
 
 
 def find_trim() -> Callable[[int], Any] | None:
-    """malloc_trim, or None where there is none."""
+    """The C library's malloc_trim function, or None if the library lacks it."""
     try:
         trim: Callable[[int], Any] = ctypes.CDLL(None).malloc_trim
     except (OSError, AttributeError):
@@ -46,7 +46,7 @@ class MemoryTrimmer:
     def tick(self, connections: int, overlay_bytes: int, *, is_short: bool = False) -> None:
         """Call this twice a second with the number of client connections and the size of the store's write buffer.
 
-        With `is_short`, memory is short, so it is trimmed even if little was freed.
+        Set `is_short` during a memory shortage. malloc_trim is then called even if little was freed.
         """
         used_bytes = connections * CONNECTION_BYTES + overlay_bytes
         self._peak_bytes = max(self._peak_bytes, used_bytes)

@@ -68,7 +68,7 @@ class MemoryCheck:
         self.shortage: Overloaded | None = None
 
     def check(self) -> bool:
-        """Call it several times a second. Returns True when a shortage begins or ends."""
+        """Check free memory. Call it several times a second. Returns True when a shortage begins or ends."""
         was_short, self.shortage = self.shortage is not None, None
         if was_short or self._checks % CHECKS_PER_LIMIT == 0:
             self._group = self._read_group()  # the limit can be changed at any time (docker update)

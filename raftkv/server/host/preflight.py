@@ -31,7 +31,7 @@ log = logging.getLogger("raftkv.preflight")
 _ADDRESS_SPACE_RESERVED_BYTES: Final = 2 * GIB
 _DISK_FREE_BYTES_MIN: Final = 2 * GIB
 _MEMORY_BYTES_MIN: Final = 512 * MIB
-# Under a lower cgroup memory limit, the member would permanently report a memory shortage.
+# With a cgroup memory limit below this value, the member would permanently report a memory shortage.
 _GROUP_BYTES_MIN: Final = 64 * MIB
 _START_BYTES: Final = 36 * MIB  # The memory needed at startup, besides what is read from the log.
 _STACKS_BYTES: Final = 80 * MIB  # The thread stacks. ulimit -d counts them in full, although they are hardly used.
@@ -71,7 +71,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """Facts about this machine. None: no limit, or not known."""
+    """The measured resources and limits of this machine. A field is None if it is unlimited or unknown."""
 
     open_files: int | None
     address_space_bytes: int | None
@@ -98,7 +98,7 @@ def run_preflight(data_path: str | os.PathLike[str], limits: Limits, facts: Fact
 
 
 def check(facts: Facts, limits: Limits) -> list[Finding]:
-    """Evaluate the facts."""
+    """Run every pre-flight check on the measured `facts`, and return the results."""
     return [
         check_open_files(facts.open_files, limits),
         check_address_space(facts.address_space_bytes, facts.can_map, limits),
@@ -301,7 +301,7 @@ def can_map(size_bytes: int) -> bool:
 
 
 def count_startable_threads(wanted: int) -> int:
-    """How many threads can be started now, at most `wanted`. They end at once."""
+    """Try to start `wanted` short-lived threads, and return how many could be started."""
     stop = threading.Event()
     started: list[threading.Thread] = []
     try:

@@ -8,7 +8,7 @@ log = logging.getLogger("raftkv")
 
 
 def notify(state: str) -> None:
-    """Send a state such as READY=1. Does nothing when systemd has not asked for it."""
+    """Send a state such as READY=1 to systemd. Does nothing if NOTIFY_SOCKET is not set."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return

@@ -16,7 +16,7 @@ log = logging.getLogger("raftkv.agreement")
 
 
 class DivergenceReporter:
-    """Reports divergence on the leader; followers do not get the digests of others."""
+    """Reports members whose stores differ. Only the leader reports, as only it receives the others' store digests."""
 
     def __init__(self, raft: Raft, digests: Digests, members: Callable[[], Sequence[Mapping[str, Any]]]) -> None:
         self._raft = raft
@@ -25,7 +25,7 @@ class DivergenceReporter:
         self._reported: set[NodeId] = set()
 
     def mismatches(self) -> dict[NodeId, Mismatch]:
-        """The members whose stores differ from this leader's; empty on the others."""
+        """The members whose stores differ from the leader's. It is empty unless this member is the leader."""
         return self._digests.mismatches if self._raft.is_leader else {}
 
     def report_changes(self) -> None:

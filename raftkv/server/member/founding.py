@@ -32,8 +32,8 @@ class Answer(enum.Enum):
     # The peer has data, but does not say whether this member has run in its cluster before. That happens, for example,
     # if the peer has lost its store, which holds the member list.
     HAS_DATA = enum.auto()
-    CLUSTER_EXISTS = enum.auto()  # The peer belongs to a cluster that does not accept this data directory.
-    LEADS = enum.auto()  # The peer is the leader, and accepts this member as a founder that has never started before.
+    CLUSTER_EXISTS = enum.auto()  # The peer is in an existing cluster, which this member must join as a new member.
+    LEADS = enum.auto()  # The peer is the leader, and accepts this member as an initial member on its first start.
 
 
 class Action(enum.Enum):
@@ -55,15 +55,15 @@ class Decision(NamedTuple):
 
 
 def decide_founding(others: Collection[str], answers: Mapping[str, Answer], without: Collection[str] = ()) -> Decision:
-    """What a member without data does, given the current answers by name. A member that does not answer has no entry.
+    """Decide whether a member without data bootstraps a cluster, joins one, or waits.
 
-    `others` are the other members of `initial_cluster`. `without` are the members that an operator has chosen not to
-    wait for (--found-without).
+    `others` are the other members of `initial_cluster`. `answers` has an entry for each peer that has answered.
+    `without` are the members that an operator has chosen not to wait for (--found-without).
     """
     if witnesses := sorted(name for name, answer in answers.items() if answer is Answer.CLUSTER_EXISTS):
         return Decision(Action.JOIN, tuple(witnesses))
     if Answer.LEADS in answers.values():
-        # A majority of the founders has already elected a leader, so do not wait for founders that are down.
+        # A majority of the initial members has already elected a leader, so do not wait for those that are down.
         return Decision(Action.FOUND)
     silent = {name for name in others if name not in answers and name not in without}
     with_data = {name for name, answer in answers.items() if answer is Answer.HAS_DATA}
@@ -105,7 +105,7 @@ class FoundingWait:
             self.on_cluster_found(hello.name)
 
     def on_cluster_found(self, witness: str) -> None:
-        """A cluster exists. `witness` is the name or the address of one of its members."""
+        """Record that the cluster already exists. `witness` is the name or the address of one of its members."""
         self._witness = witness
 
     def on_leader_message(self, leader: NodeId) -> None:
@@ -113,7 +113,7 @@ class FoundingWait:
         self._leader = leader
 
     def decide(self) -> Decision:
-        """The decision with the answers as they are now."""
+        """Decide whether to bootstrap, join or wait, based on the peers' answers so far."""
         return decide_founding(self._others.values(), self._answers(), self._without)
 
     def _answers(self) -> dict[str, Answer]:
@@ -149,7 +149,7 @@ class FoundingWait:
         )
 
     def log_reason(self) -> None:
-        """Log the reason from time to time. Call it about twice a second."""
+        """Log from time to time why this member is still waiting. Call it about twice a second."""
         if self._now() >= self._log_at:
             self._log_at = self._now() + REMINDER_SECONDS
             log.warning(

@@ -36,7 +36,8 @@ from raftkv.wire.passwords import hash_password
 
 log = logging.getLogger("raftkv.authn")
 
-# This hash is checked when the user is unknown. The check takes equally long, and no password matches.
+# For an unknown user, the password is checked against this hash, so that the login takes as long as for a real user. No
+# password matches it.
 DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
 STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
@@ -84,8 +85,8 @@ class Authenticator:
         self._limits = limits
         self._loop = loop
         self._allow_insecure_peers = allow_insecure_peers
-        # Whether members authenticate each other (mutual TLS on the peer port). The code that creates this object sets
-        # it.
+        # Whether members authenticate each other (mutual TLS on the peer port). The creator of this object replaces
+        # this default.
         self.peers_are_secure: Callable[[], bool] = lambda: False
         self.tokens = Tokens(lambda: holder.store.auth, loop.time, limits.token_ttl_ms / 1000, limits.tokens_max)
         self._password_verifier = PasswordVerifier(loop, limits.logins_pending_max)
@@ -96,7 +97,7 @@ class Authenticator:
         self.logins = self.logins_refused = 0
 
     def start(self) -> None:
-        """Start reading issued tokens from the log."""
+        """Start the timer that picks up newly issued tokens and drops expired ones."""
         if self._holder.store.auth.enabled and not (self._allow_insecure_peers or self.peers_are_secure()):
             log.warning(
                 "authentication is enabled, but members do not authenticate each other: "
@@ -117,7 +118,7 @@ class Authenticator:
         self._password_verifier.close()
 
     def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
-        """Count a connection for `user` instead of the user `former`. `user` is None when the connection ends.
+        """Move one connection from the count of the user `former` to that of `user` (None when the connection ends).
 
         Returns an error, and changes nothing, if `user` would exceed its fair share of `client_connections_max` (see
         `is_over_share`).
@@ -244,8 +245,8 @@ class Authenticator:
             caller = self.caller(token)
         except InvalidAuthToken as error:
             deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
-            # Wait for the log entry that issues the token, unless this member cannot catch up. In that case the client
-            # gets the error, logs in again and reaches another member.
+            # The token may be unknown only because this member has not applied the log entry that issues it. Wait for
+            # that entry. If this member cannot catch up, fail instead, so that the client logs in at another member.
             is_coming = index_of(token or "") > self._holder.store.applied_index and self._service.read_block is None
             if is_coming and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
                 self._waiting_lookups += 1
@@ -269,7 +270,7 @@ class Authenticator:
 
     @property
     def auth_revision(self) -> int:
-        """The revision of users and roles that is applied here."""
+        """The auth revision (the version of the users and roles) that this member has applied."""
         return self._holder.store.auth.revision
 
     def check_peers(self) -> None:
@@ -281,7 +282,7 @@ class Authenticator:
             )
 
     async def _catch_up(self, timeout_ms: Milliseconds) -> None:
-        """Apply everything that was acknowledged so far. Raises RaftKVError."""
+        """Wait until this member has applied all writes acknowledged so far. Raises RaftKVError."""
         await ask(self._service.submit_reads, BARRIER, self._service.deadline(timeout_ms))
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:

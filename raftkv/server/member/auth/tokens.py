@@ -19,8 +19,8 @@ from raftkv.wire.users import TOKEN_DIGEST_BYTES
 
 LETTERS: Final = 22  # etcd uses 16. With an alphabet of 52, 22 letters give 125 bits.
 TOKEN_CHARACTERS_MAX: Final = 128
-# A token gets this suffix if its log index is unknown. No member ever reaches this index, so a member that does not
-# know the token yet waits for it instead of rejecting it at once.
+# A token ends with a log index, and a member that is behind that index waits before it rejects the token as unknown.
+# This value is used if the real index is not known. It is so high that every member is behind it.
 UNKNOWN_INDEX: Final = 10**18
 
 
