@@ -32,7 +32,7 @@ _NONE: frozenset[NodeId] = frozenset()
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a change does. Each member appears at most once."""
+    """A membership change. Each member appears in at most one of the sets."""
 
     learn: frozenset[NodeId] = _NONE  # New members, which join as learners.
     promote: frozenset[NodeId] = _NONE  # Learners that become voters.

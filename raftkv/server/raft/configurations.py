@@ -21,7 +21,7 @@ CONFIGURATION_VERSION: Final = 1
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The data of an ENTRY_CONFIGURATION: sorted, so that equal configurations have equal bytes."""
+    """Encode a configuration for a log entry. The ids are sorted, so that equal configurations have equal bytes."""
     data: bytes = msgpack.packb(
         [
             CONFIGURATION_VERSION,
@@ -55,7 +55,7 @@ def decode_configuration(data: bytes) -> Configuration:
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """The configuration after a joint one (4.3)."""
+    """The configuration that ends joint consensus: only the new voters keep their vote (4.3)."""
     assert configuration.voters_outgoing, "only a joint configuration is left (4.3)"
     return Configuration(configuration.voters, learners=configuration.learners | configuration.learners_next)
 
@@ -78,7 +78,7 @@ class History:
         return self._entries[-1][0]
 
     def possible(self, commit_index: Index) -> list[Configuration]:
-        """The newest committed configuration and all after it: one of them is in force in the cluster."""
+        """The configurations that may be in effect in the cluster: the newest committed one, and all later ones."""
         entries = self._entries
         first = max((at for at, (index, _) in enumerate(entries) if index <= commit_index), default=0)
         return [configuration for _, configuration in entries[first:]]

@@ -79,7 +79,7 @@ class Effects:
     # Newly committed entries, in order. Each is delivered exactly once.
     committed: list[Entry] = field(default_factory=list)
     reads: list[ReadReady] = field(default_factory=list)
-    reads_failed: list[int] = field(default_factory=list)  # The contexts of reads that cannot be confirmed.
+    reads_failed: list[int] = field(default_factory=list)  # The ids of reads that got no read index.
     role_change: RoleChange | None = None
     need_snapshot: bool = False  # A follower needs compacted entries, so the caller must provide a snapshot.
     snapshot_chunks: list[SendSnapshotChunk] = field(default_factory=list)

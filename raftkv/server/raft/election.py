@@ -64,7 +64,7 @@ def _check_newer_term(state: State, message: Message) -> bool:
 
 
 def _answer_older_term(state: State, message: Message) -> bool:
-    """Tell the sender about the newer term, if it waits for an answer."""
+    """Reject a message from an older term. If it expects a response, the response carries this member's term."""
     source = message.source
     kind = type(message)
     if kind in FROM_LEADERS:
@@ -81,7 +81,7 @@ def _answer_older_term(state: State, message: Message) -> bool:
 
 
 def tick(state: State) -> None:
-    """One tick of a member that does not lead."""
+    """Advance the election timer of a non-leader by one tick, and handle its expiry."""
     state.election_elapsed += 1
     if state.election_elapsed < state.election_timeout:
         return
@@ -158,8 +158,9 @@ def on_request_vote(state: State, message: RequestVote) -> None:
     is_ahead = message.pre_vote and message.term > state.term
     is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if state.is_timeout_shortened and message.pre_vote:
-        # This member is about to campaign because its connection from the leader was reset, but another voter was
-        # first. If that voter's log is up to date, this member waits one heartbeat interval longer, else one less.
+        # This member is about to campaign because its connection from the leader was reset, but another voter has
+        # started first. If that voter's log is up to date, this member delays its own campaign by one heartbeat
+        # interval. Otherwise it campaigns one interval sooner.
         state.election_timeout += state.config.heartbeat_ticks if is_up_to_date else -state.config.heartbeat_ticks
     if not (is_free or is_ahead) or not is_up_to_date or state.lacks_before:
         _refuse_vote(state, message)
@@ -275,8 +276,8 @@ def _answer_early_pre_vote(state: State) -> None:
 def _turn_after_leader(state: State, leader: NodeId) -> int:
     """This member's position in the order in which followers campaign after `leader` has failed; 0 is first.
 
-    The order starts at the next id above the leader's and wraps around. `leader` was usually chosen in the same way, so
-    the leader before it comes late. That is intended, because a former leader that failed may have a lagging log.
+    The order starts at the next id above the leader's and wraps around. So after successive failovers, the leaders that
+    failed earlier usually come last. That is intended, because their logs may lag.
     """
 
     def distance(node_id: NodeId) -> tuple[bool, NodeId]:

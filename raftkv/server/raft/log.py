@@ -29,7 +29,7 @@ def _term_of_entry(entry: Entry) -> Term:
 
 @dataclass(slots=True)
 class PendingSave:
-    """A save that the journal has not finished yet. The fields say what will be durable once it has."""
+    """A write to the journal (WAL) that is still running. The fields say what is durable once it finishes."""
 
     save_id: int
     last_index: Index
@@ -68,7 +68,7 @@ class RaftLog:
         return self._entries[-1].term if self._entries else self.start_term
 
     def term_of(self, index: Index) -> Term:
-        """The term of an entry that is held, or of the last compacted one."""
+        """The term of the entry at `index`, which must be in the log or be the last compacted entry."""
         assert self.start_index <= index <= self.last_index, f"term of {index} is not known (3.5)"
         return self._entries[index - self.start_index - 1].term if index > self.start_index else self.start_term
 
@@ -201,7 +201,7 @@ class RaftLog:
         return last
 
     def _forget_saved_after(self, index: Index) -> None:
-        """Stop counting the entries after `index` as saved, for both running and finished saves."""
+        """Mark the entries after `index` as not saved, even if a running or finished WAL write covers their indexes."""
         self.journaled_index = min(self.journaled_index, index)
         self.durable_index = min(self.durable_index, index)
         for save in self._saves:

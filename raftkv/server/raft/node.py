@@ -85,7 +85,7 @@ class Raft(State):
             HANDLERS[type(message)](self, message)
 
     def tick(self) -> None:
-        """`RaftConfig.tick_ms` have passed."""
+        """Advance the core's time by one tick. The caller does this every `RaftConfig.tick_ms` milliseconds."""
         self.ticks += 1
         if self.is_leader:
             _tick_leader(self)
@@ -139,7 +139,7 @@ class Raft(State):
         transfer.start(self, target, avoid)
 
     def on_saved(self, save_id: int) -> None:
-        """The journal has made this save durable, and all before it."""
+        """Report that the journal (WAL) write `save_id` is durable, and with it all earlier writes."""
         save = self.log.save_finished(save_id)
         if save is None:
             return
@@ -212,7 +212,7 @@ class Raft(State):
         self.digest_report = (index, digest)
 
     def report_unhealthy(self, unhealthy: bool) -> None:
-        """Tell leaders from now on whether this disk is full or stalled.
+        """Record whether this member's disk is full or stalled. Its heartbeat responses report this to the leader.
 
         A leader does not promote an unhealthy learner, and it prefers healthy voters as transfer targets.
         """
@@ -223,7 +223,7 @@ class Raft(State):
         """True if no store checksum is waiting to be sent to the leader. The caller then calls `report_digest`."""
         return self.digest_report[0] == 0
 
-    # Outputs.
+    # Outputs of the consensus core: the work that the caller must do.
 
     def take_effects(self) -> Effects:
         """Return the effects of the inputs since the last call. Each effect is returned exactly once.
@@ -302,7 +302,7 @@ class Raft(State):
         return snapshot.is_in_use(self)
 
     def compactable_index(self, *, retained_entries_max: int, retained_bytes_max: int) -> Index:
-        """The index to compact to so that the log fits both limits. It is the start index if the log already fits."""
+        """The index up to which the log must be compacted to fit both limits; `log.start_index` if it fits already."""
         return self.log.first_retained_index(retained_entries_max, retained_bytes_max) - 1
 
     def held_entries(self, first: Index, last: Index, bytes_max: int) -> list[Entry]:

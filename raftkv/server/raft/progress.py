@@ -63,7 +63,7 @@ class SnapshotTransfer:
 
 @dataclass(frozen=True, slots=True)
 class ProgressView:
-    """A follower as status pages show it. `in_flight` counts messages with entries."""
+    """A follower's progress, for status pages. `in_flight` counts the unacknowledged AppendEntries with entries."""
 
     match_index: Index
     next_index: Index
@@ -74,7 +74,7 @@ class ProgressView:
 
 
 class Progress:
-    """One follower. Invariant: match_index < next_index."""
+    """The leader's record of one follower's replication progress. Invariant: match_index < next_index."""
 
     __slots__ = (
         "acked_round",
@@ -109,7 +109,7 @@ class Progress:
         self.answered_tick = tick
         # The last tick at which match_index advanced or the leader checked for missing acknowledgements.
         self.moved_tick = tick
-        self.unhealthy = False  # The follower reported that its disk is full or stalled.
+        self.unhealthy = False  # The follower reported a full or stalled disk, a lost store or a damaged log.
         self.acked_round = 0
         self.lease_until_ms: Milliseconds = 0
         self.transfer: SnapshotTransfer | None = None
@@ -120,7 +120,7 @@ class Progress:
         self.catch_up_index: Index = 0
 
     def become_probe(self, next_index: Index) -> None:
-        """Look for the place where the logs agree, from `next_index` downwards."""
+        """Enter the probe state: search from `next_index` downwards for the last entry that both logs share."""
         assert next_index > self.match_index, "what is known to agree is not probed again (3.5)"
         self.state = PROBE
         self.next_index = next_index
@@ -150,7 +150,7 @@ class Progress:
         self.probe_tick = None
 
     def acknowledge(self, index: Index) -> bool:
-        """An append up to `index` was accepted. False when that was known already."""
+        """Record that the follower has all entries up to `index`. Returns False if that was known already."""
         if index <= self.match_index:
             return False
         self.match_index = index
@@ -164,7 +164,7 @@ class Progress:
         return True
 
     def is_unknown(self) -> bool:
-        """Whether the follower has not shown this leader yet where the logs agree."""
+        """True until this leader has found an index at which the follower's log matches its own."""
         return self.state == PROBE and self.match_index == 0
 
     def is_stale_rejection(self, previous_index: Index) -> bool:

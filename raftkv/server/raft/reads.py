@@ -24,7 +24,7 @@ Reader: TypeAlias = tuple[NodeId, int]
 """The follower that asked (NO_NODE: this member itself), and the context (id) of its read."""
 
 SEND_TIMES_KEPT_MAX: Final = 256
-"""The number of rounds whose send time is kept. Answers to older rounds do not extend the lease."""
+"""The number of heartbeat rounds whose send time is kept. Answers to older rounds do not extend the leader lease."""
 
 
 class ReadRounds:
@@ -37,8 +37,8 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.last_round = 0
-        self.waiting: list[Reader] = []  # Reads that wait for the next round.
-        # Each unconfirmed round: its number, the commit index at its start, and its reads.
+        self.waiting: list[Reader] = []  # Reads that wait for the next heartbeat round.
+        # Each unconfirmed heartbeat round: its number, the commit index at its start, and its reads.
         self.in_flight: deque[tuple[int, Index, list[Reader]]] = deque()
         self.unasked: list[int] = []  # On a follower: the contexts (ids) of reads that await the next ReadIndex.
         # On a follower: the unanswered ReadIndex messages. The key is the message's context (its id). The value is the
@@ -49,7 +49,7 @@ class ReadRounds:
         self._barred_term: Term = 0
 
     def drain(self) -> list[Reader]:
-        """Forget all pending reads and the lease. Returns the readers to refuse; local reads have NO_NODE as source."""
+        """Forget the leader lease and all pending reads. Returns those reads as (member, read id); NO_NODE is local."""
         readers = [reader for _, _, shared in self.in_flight for reader in shared] + self.waiting
         readers += [(NO_NODE, context) for _, contexts in self.asked.values() for context in contexts]
         readers += [(NO_NODE, context) for context in self.unasked]
@@ -69,7 +69,7 @@ class ReadRounds:
         return self._barred_term == term
 
 
-# Where reads come from.
+# Accepting read requests from this member and from followers.
 
 
 def register(state: "State", context: int) -> None:
@@ -111,11 +111,11 @@ def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
         state.effects.reads_failed.extend(contexts)
 
 
-# Rounds.
+# Heartbeat rounds, which confirm the leadership for waiting reads.
 
 
 def flush(state: "State") -> None:
-    """End a batch of inputs. For all waiting reads, a leader starts one round, and a follower sends one ReadIndex."""
+    """Get all waiting reads confirmed at once: a leader starts one heartbeat round, a follower sends one ReadIndex."""
     reads = state.reads
     if state.is_leader:
         if reads.waiting and not reads.in_flight and state.committed_in_term:
@@ -164,7 +164,7 @@ def on_round_answered(state: "State", progress: Progress, message: HeartbeatResp
 
 
 def _confirm(state: "State") -> None:
-    """Deliver the reads of all rounds that a quorum has answered."""
+    """Give the waiting reads their read index, for each heartbeat round that a quorum has answered."""
     in_flight = state.reads.in_flight
     acked = {state.node_id: state.reads.last_round}
     for peer, progress in state.progress.items():

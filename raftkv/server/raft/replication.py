@@ -23,7 +23,7 @@ from raftkv.server.raft.quorum import joint_value
 from raftkv.server.raft.state import NO_DIGEST, State
 from raftkv.server.support.repairs import REPLACE_MEMBER
 
-# The leader's side.
+# The leader's side: sending entries and committing them.
 
 
 def append(state: State, kind: int, data: bytes) -> Entry:
@@ -101,7 +101,7 @@ def _send_append(state: State, progress: Progress, entries: list[Entry]) -> None
 
 
 def tick(state: State) -> None:
-    """One tick of a leader: schedule appends to repeat unanswered probes and to deliver unsent commit indexes."""
+    """On a leader's tick, schedule an AppendEntries where a probe is unanswered or the commit index is unsent."""
     heartbeat_ticks = state.config.heartbeat_ticks
     commit_index = state.commit_index
     for progress in state.progress.values():
@@ -230,7 +230,7 @@ def on_peer_unreachable(state: State, peer: NodeId) -> None:
         state.has_effects = True
 
 
-# The follower's side.
+# The follower's side: receiving entries and heartbeats.
 
 
 def on_append_entries(state: State, message: AppendEntries) -> None:
@@ -239,9 +239,9 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
     log = state.log
     previous_index, entries = message.previous_index, message.entries
     if previous_index < state.commit_index:
-        # Committed entries are equal in all logs (3.6.3), so only later entries can be new. Still, the follower
-        # acknowledges only the entries that it has compared, not its whole committed log. If the leader's log has
-        # diverged, the leader thus keeps sending, and `_check_committed` finds the entry that differs.
+        # Entries that are already committed here are compared with the leader's, and then skipped (3.6.3). The
+        # follower acknowledges only up to the end of this message, even if its commit index is higher. The leader
+        # therefore sends the following entries too. If its log has diverged, `_check_committed` finds the difference.
         committed = entries[: state.commit_index - previous_index]
         _check_committed(state, message.source, previous_index, message.previous_term)
         if committed:
@@ -261,8 +261,8 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
 def _check_committed(state: State, leader: NodeId, index: Index, term: Term) -> None:
     """Raises Corruption if the leader's entry differs from the one that this member has committed at that index.
 
-    Raft excludes that (3.6.3), unless a voter has lost acknowledged entries without noticing it. This member may then
-    have the only copy of them. It stops before a snapshot of the leader can replace its data.
+    This can happen only if a voter has lost acknowledged entries without noticing it (3.6.3). This member may then have
+    the only copy of those entries. So it stops before a snapshot from the leader can replace its data.
     """
     log = state.log
     if term == log.term_of(index) if index >= log.start_index else term <= log.term_of(log.start_index):

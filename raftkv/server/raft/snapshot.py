@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REFUSALS_MAX: Final = 2
 REWINDS_PER_TICK_MAX: Final = 4
 
-# The leader's side.
+# The leader's side: compacting the log and sending snapshots.
 
 
 def compact(state: "State", index: Index) -> None:
@@ -45,7 +45,7 @@ def compact(state: "State", index: Index) -> None:
     if index > state.log.start_index:
         state.log.compact(index)
         state.history.compact(index)
-        state.has_effects = True  # A follower may need a snapshot now.
+        state.has_effects = True  # A follower whose next entry was just compacted now needs a snapshot.
     assert state.log.start_index <= state.delivered_index, "only what was given out is compacted (5.1)"
 
 
@@ -90,7 +90,7 @@ def withdraw(state: "State") -> None:
 
 
 def begin(state: "State", progress: Progress) -> None:
-    """A follower needs an entry that is compacted."""
+    """Switch an active follower to a snapshot transfer, because the next entry that it needs is compacted."""
     assert progress.next_index <= state.log.start_index, "what is in the log is sent from the log (chapter 5)"
     if state.is_active(progress):
         progress.become_snapshot()
@@ -155,7 +155,7 @@ def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> N
 
 
 def on_install_snapshot_response(state: "State", message: InstallSnapshotResponse) -> None:
-    """A follower stored a chunk, or has installed the snapshot."""
+    """Handle a follower's report that it has stored a chunk, has installed the snapshot, or needs a snapshot."""
     progress = state.progress.get(message.source)
     if progress is None:
         return
@@ -257,15 +257,15 @@ def _forget_if_old(state: "State", progress: Progress, transfer: SnapshotTransfe
 
 
 def _resume_ticks(state: "State") -> int:
-    """How many ticks the leader keeps a silent follower's paused snapshot transfer, or the entries after it."""
+    """For how many ticks the leader keeps a silent follower's paused transfer, or the entries it needs to catch up."""
     return state.limits.snapshot_resume_ms_max // state.config.tick_ms
 
 
-# The follower's side.
+# The follower's side of a snapshot transfer.
 
 
 def ask(state: "State") -> None:
-    """Ask the leader for a snapshot to replace the lost store. The snapshot must reach this log's start index."""
+    """Ask the leader for a snapshot to replace the lost store. Its index must be at least `log.start_index`."""
     assert state.lacks_store, "a member with a store is sent what it lacks without asking"
     answer = InstallSnapshotResponse(state.term, state.node_id, state.leader, NO_SNAPSHOT, state.log.start_index)
     state.answer(answer)

@@ -118,14 +118,15 @@ class State:
         # promise must survive a restart, so a restarted member behaves as if it had just had such contact.
         self.contact_tick = 0 if self.promise_ms else NEVER
         self.received_tick: dict[NodeId, int] = {}
-        # True if a new or reset connection has shortened the running election timeout.
+        # True if fast failover has shortened the running election timeout. It does so when the connection from the
+        # leader is reset, or when a peer connects before the cluster's first election.
         self.is_timeout_shortened = False
         # The last pre-vote request that this member ignored because it still had a leader, and its tick of arrival. The
         # leader may have failed already. If this member notices such a failure soon, it answers the request after all.
         self.early_pre_vote: tuple[RequestVote, int] | None = None
         self._reset_election_timer()
         if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
-            self.election_timeout = 1  # A single voter has no other leader to wait for.
+            self.election_timeout = 1  # The only voter campaigns at once, because no other member can lead.
         self.heartbeat_elapsed = 0
 
         self.votes: dict[NodeId, bool] = {}
@@ -185,7 +186,7 @@ class State:
         self.is_leader = False
         on_appended(self, [entry for entry in saved.entries if entry.kind == ENTRY_CONFIGURATION])
 
-    # Roles.
+    # This member's role, and the transitions between roles.
 
     @property
     def shown_role(self) -> str:
@@ -225,7 +226,7 @@ class State:
     def note_durable(self) -> None:
         """Let a member whose log was damaged vote again, once it has all committed entries (see `_restart_from`)."""
         log = self.log
-        # The first condition fails if a received snapshot has replaced the log and is not saved yet.
+        # `durable_index` is below `start_index` while a received snapshot has replaced the log but is not saved yet.
         if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
             self.lacks_before = 0
 
@@ -280,10 +281,10 @@ class State:
         self._reset_election_timer()
         self.has_effects = True
 
-    # Leaders and time.
+    # Contact with the leader and the other members, and the election timer.
 
     def follow(self, source: NodeId) -> None:
-        """A message came from the leader of this term."""
+        """Follow `source`, the leader of this term, whose message has just arrived, and restart the election timer."""
         assert not self.is_leader, (
             f"two leaders in term {self.term}: {self.node_id} and {source} (3.2, election safety)"
         )
@@ -306,7 +307,7 @@ class State:
         return self.ticks - progress.answered_tick < self.config.election_timeout_ticks
 
     def may_take_over(self, progress: Progress) -> bool:
-        """Whether a follower is active and has not announced that it stops."""
+        """Whether a follower may be given the leadership: it answered recently and is not shutting down."""
         return self.is_active(progress) and progress.node_id not in self.stopping
 
     def has_leader_contact(self) -> bool:
@@ -344,7 +345,7 @@ class State:
         return ticks
 
     def _reset_election_timer(self) -> None:
-        """Draw a new timeout from [T, 2T), so that candidates rarely collide (3.4, 9.3)."""
+        """Restart the timer with a random 1 to 2 times the minimum timeout, so that votes rarely split (3.4, 9.3)."""
         timeout = self.config.election_timeout_ticks
         self.election_elapsed = 0
         self.election_timeout = self.draw_ticks(timeout, 2 * timeout - 1)

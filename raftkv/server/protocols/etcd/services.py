@@ -85,7 +85,7 @@ GATEWAY: Final[dict[str, Method | Procedure]] = {
 
 
 def _kind(procedure: Method | Procedure) -> str:
-    """The type of a method, in the words of gRPC's metrics."""
+    """Whether a method is unary or streaming, as the label value that gRPC's metrics use."""
     if isinstance(procedure, Method):
         return UNARY
     kinds = {(True, True): "bidi_stream", (False, True): "server_stream", (True, False): "client_stream"}

@@ -37,7 +37,7 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 PROGRESS_REQUESTS_MAX: Final = 128
 # etcd splits watch responses at this size too. It is the sum of etcd's request size limit and its gRPC overhead.
 FRAGMENT_BYTES_MAX: Final = 2 * 1024 * 1024
-ENCODING: Final = "etcd"  # key of the encoded events in Batch.encoded
+ENCODING: Final = "etcd"  # The key under which `Batch.encoded` caches a batch's events as protobuf.
 _EVENTS_TAG: Final = b"\x5a"  # The protobuf tag of WatchResponse.events: field 11, length-delimited.
 
 
@@ -113,7 +113,7 @@ class _Watch:
 
 
 class WatchStream:
-    """The RpcHandler of one call. It also receives the answer to the barrier read of `_wait_for_leader`."""
+    """Handles one Watch stream. It also gets the answer to the read with which `_wait_for_leader` detects a leader."""
 
     takes_answers = True
 
@@ -137,7 +137,7 @@ class WatchStream:
         self._progress_timer: asyncio.TimerHandle | None = None
         server.api.on_stop.add(self._on_stop)
 
-    # RpcHandler.
+    # The RpcHandler interface: the callbacks of the streaming call.
 
     def on_message(self, message: rpc.WatchRequest) -> None:
         if self._has_ended:
@@ -152,7 +152,7 @@ class WatchStream:
             self._request_progress()
 
     def on_half_close(self) -> None:
-        """Do nothing: the watches keep sending events."""
+        """Do nothing when the client stops sending requests, because its watches must keep delivering events."""
 
     def on_writable(self) -> None:
         self._server.api.service.run_queue.schedule()
@@ -195,7 +195,7 @@ class WatchStream:
             self._open(watch)
 
     def _check(self, watch: _Watch) -> None:
-        """Run the checks that need no store. As in etcd, they come before the watch gets an id."""
+        """Validate the create request without reading the store. As in etcd, this comes before the watch gets an id."""
         if is_empty(watch.request):
             raise InvalidRequest("the range of the watch is empty")
         if watch.request.start_revision < 0:
@@ -295,7 +295,7 @@ class WatchStream:
             self._end_watch(watch)
 
     def _end_watch(self, watch: _Watch) -> None:
-        """The client cancelled the watch."""
+        """End a watch that the client has cancelled."""
         self._watching.close(watch.watcher)
         self._drop(watch)
         self._call.reply(self._response(watch.watch_id, canceled=True))
@@ -335,7 +335,7 @@ class WatchStream:
             self.on_abort()
             self._call.end(status)
 
-    # Events.
+    # Sending watch events to the client.
 
     @property
     def takes_events(self) -> bool:
@@ -385,13 +385,13 @@ class WatchStream:
             for response in fragments:
                 self._call.reply(response)
 
-    # Progress.
+    # Progress notifications, which tell the client the revision that its watches have reached.
 
     def on_progress(self, tag: int, revision: Revision) -> None:
         raise AssertionError("the hub is not asked for periodic progress: this stream has its own interval")
 
     def _request_progress(self) -> None:
-        """Answer the pending progress requests once all watches requested before them have started and caught up.
+        """Answer the client's progress requests, once the watches that it created earlier have started and caught up.
 
         A stream without watches gets no response.
         """

@@ -20,7 +20,7 @@ Authorizer: TypeAlias = Callable[[Command, str | None, str, str], Awaitable[Call
 
 
 def make_authorizer(authenticator: Authenticator, service: Service) -> Authorizer:
-    """The authorization of a member's HTTP pages."""
+    """Return the function that checks whether the sender of an HTTP request has the required permission."""
 
     async def authorize(
         command: Command, authorization: str | None, certificate_name: str, address: str = ""

@@ -17,7 +17,7 @@ SAME_ORIGIN_PATHS: Final = frozenset({"/", "/members"})
 
 
 def is_of_console(path: str) -> bool:
-    """Whether the console serves the path. It also serves `/` to browsers."""
+    """Whether the path belongs to the web console. `/` does not count, although browsers get the console there."""
     return path.startswith(("/api/", "/console/")) or path == "/console"
 
 
@@ -27,7 +27,7 @@ def is_same_origin_only(path: str) -> bool:
 
 
 def is_preflight(request: web.BaseRequest) -> bool:
-    """Whether a browser asks if another origin may send a request."""
+    """Whether this is a CORS preflight request for a path that other origins may use."""
     return request.method == "OPTIONS" and not is_same_origin_only(request.path)
 
 

@@ -33,7 +33,7 @@ class ReceivedBytes:
         return self._budget.add(added_bytes) or self.bytes < SMALL_BYTES
 
     def excess(self) -> Overloaded:
-        """The error after `add` has returned False."""
+        """The error with which to refuse the request after `add` has returned False."""
         return self._budget.refusal()
 
     def release(self) -> None:
@@ -42,13 +42,13 @@ class ReceivedBytes:
         self.bytes = 0
 
     def finish(self) -> None:
-        """The request was answered."""
+        """Release the request's bytes from the budget and clear its callback, because it has been answered."""
         self.release()
         self.on_refused = None
 
 
 def received_by(request: web.BaseRequest) -> ReceivedBytes | None:
-    """The counter of the request's connection."""
+    """The counter of unprocessed received bytes for the request's connection, if it has one."""
     return getattr(request.protocol, "received", None)
 
 

@@ -116,7 +116,7 @@ def build_http_server(
         except ConnectionError:
             return web.Response(status=CLIENT_CLOSED_REQUEST)  # The client is gone and never gets this response.
         except Exception:
-            # A bug in a page is no reason for the member to stop.
+            # A bug in an HTTP handler fails only this request. The member keeps running.
             logger.exception("cannot answer %s", request.path)
             answer = error_response(500, "internal", "this is a bug in raftkv; the log has the details")
             return with_cors(request, answer)
@@ -235,7 +235,7 @@ def _login_response(error: RaftKVError) -> web.Response:
     return response
 
 
-# Pages.
+# The handlers of the individual HTTP paths.
 
 
 async def metrics(text: Callable[[], bytes], view: MemberStatusView, request: web.BaseRequest) -> web.Response:
@@ -329,7 +329,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
     """
 
     received: ReceivedBytes
-    used_at = 0.0  # The loop time of the last response. It is infinite during a request.
+    used_at = 0.0  # The event loop's time at the last response, or infinity while a request is being handled.
 
     def data_received(self, data: bytes) -> None:
         # The connection was refused and is about to close, so further input is dropped.
@@ -400,7 +400,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
 
 
 def refusal_bytes(error: RaftKVError) -> bytes:
-    """The whole response for a connection that is refused."""
+    """The raw HTTP 503 response, with headers and body, that is sent on a refused connection."""
     body = json.dumps({"error": error.code, "message": error.message}).encode() + b"\n"
     head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nConnection: close\r\nRetry-After: 1"
     return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body

@@ -118,7 +118,7 @@ _pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
 
 
 class RequestBuffers:
-    """The unpacker and the budgets that all native connections of a member share.
+    """The msgpack unpacker and the memory and time budgets that all native connections of a member share.
 
     An unpacker takes 45 KB, so all connections share one. It holds no partial request between two reads.
     """
@@ -151,16 +151,16 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def __init__(self, api: LocalApi, buffers: RequestBuffers | None = None) -> None:
         self._api = api
         self._service = api.service
-        # The native protocol allows smaller values than `api.limits` does.
+        # The native protocol has its own limits. Its maximum size of a value is lower than the one in `api.limits`.
         limits = self._limits = api.service.limits_in_force.native
         self._key_bytes_max = limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
         self._buffers = buffers or RequestBuffers(limits)
         self._part: RequestPart | None = None  # The incomplete request at the end of the last read, if any.
-        # Deferred request bytes. They wait for event loop time, or until fewer requests are in flight.
+        # The bytes of deferred requests. They wait for a later event loop iteration, or until fewer are in flight.
         self._waiting: bytearray | None = None
         self._has_turn = False  # A call of `_continue` is scheduled.
-        self._held_bytes = 0  # The size of `_part` or `_waiting`, as counted in the budget.
+        self._held_bytes = 0  # The buffered request bytes that count against the shared memory budget.
         self._pack = _pack
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
@@ -184,14 +184,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._reading_paused = False
         # This is False while the client does not read its answers, and None once the connection is lost.
         self.takes_answers: bool | None = True
-        # These batches collect the requests of the current read of the socket until they are submitted.
+        # The requests that arrive in one socket read are collected in these batches, and then submitted together.
         self._writes = Group()
         self._reads = Group()
         self._serializable_reads = Group()
         self._lease_requests = Group()
         self._watches: NativeWatches | None = None  # created by the first watch or wait
 
-    # asyncio.Protocol.
+    # The callbacks of asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
@@ -237,9 +237,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                # Route 2: other connections are active, or the replica's next pass over its pending work is already
-                # scheduled or cannot be run from here. So the requests are only queued for that pass. It runs after
-                # all ready sockets have been read, which lets their requests share a batch.
+                # Route 2: the requests are only queued. The replica processes its queue after all ready sockets have
+                # been read, so several connections can share a batch. This route is taken if other connections are
+                # active, or if that processing is already scheduled or cannot be started from here.
                 self._receive_requests(data)
                 return
             # Route 3: the replica is idle, and no other connection is likely to add to the batch. So `run_queue.turn()`
@@ -290,7 +290,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return b""
 
     def _receive_requests(self, data: bytes | bytearray) -> None:
-        """Carry out the complete requests in `data` until the time slice is used up, and keep the rest."""
+        """Carry out the complete requests in `data`. Defer the rest once this event loop iteration's time is spent."""
         buffers = self._buffers
         if self._service.limits_in_force.native is not self._limits:
             self._adopt_limits()
@@ -673,7 +673,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:
-        """Count the batch's requests as in flight, and set its deadline, its caller and the receiver of its answers."""
+        """Prepare a batch for submission: count it as in flight, and set its deadline, user and answer receiver."""
         self._in_flight += len(group.commands)
         group.deadline_ms = self._service.deadline(group.timeout_ms)
         group.caller = self._caller

@@ -23,7 +23,7 @@ from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, 
 from raftkv.wire.watching import check_wait, check_watch
 
 WATCHING: Final = frozenset({WATCH_CREATE, WATCH_CANCEL, WATCH_PROGRESS, WAIT, WAIT_VALUES})
-ENCODING: Final = "native"  # key of the packed events in Batch.encoded
+ENCODING: Final = "native"  # The key under which `Batch.encoded` caches a batch's events as msgpack.
 OPENING_TIMEOUT_MS: Final = 5_000
 
 _pack: Callable[[Any], bytes] = new_packer().pack
@@ -58,7 +58,7 @@ class NativeWatches:
             self._answer(request_id, failure(error))
 
     def close(self) -> None:
-        """The connection is closed."""
+        """End all watches and waits, because the connection has closed."""
         self._transport = None
         self._opening.clear()
         for watcher in self._watchers.values():
@@ -69,7 +69,7 @@ class NativeWatches:
         self._waiters.clear()
         self._watching.remove_sink(self)
 
-    # Requests.
+    # The handlers of the client's watch and wait requests.
 
     def _create(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
         check_watch(command, self.limits)

@@ -14,7 +14,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 
 
 class Headers:
-    """The encoded headers of the responses of one member in one term."""
+    """Encodes etcd response headers. The cluster id, member id and term are fixed; only the revision varies."""
 
     __slots__ = ("_after", "_before", "_encoded", "_revision", "ids")
 
@@ -26,7 +26,7 @@ class Headers:
         self._encoded = b""
 
     def at(self, revision: int) -> bytes:
-        """Field 1 of a response: the header with this revision."""
+        """The response header with this revision, encoded as protobuf field 1 of a response."""
         if revision != self._revision:
             middle = b"\x18" + varint(revision) if revision else b""
             size = len(self._before) + len(middle) + len(self._after)

@@ -67,7 +67,7 @@ _tables: dict[str, dict[str, _Field]] = {}
 
 
 def _table(descriptor: Any) -> dict[str, _Field]:
-    """The fields of a message by both spellings of their names."""
+    """Map both JSON names of each field of a message (the .proto name and its camel case) to that field."""
     table = _tables.get(descriptor.full_name)
     if table is None:
         table = _tables[descriptor.full_name] = {}
@@ -122,7 +122,7 @@ def _fill_list(target: Any, field: _Field, value: Any, depth: int) -> None:
 
 
 def _reader(field: Any) -> Callable[[Any], Any]:
-    """The function that reads one value of the field."""
+    """Return the function that converts one JSON value to the type of this protobuf field."""
     kind = field.type
     if kind == FieldDescriptor.TYPE_BYTES:
         return _read_bytes
@@ -152,7 +152,7 @@ def _read_object(value: Any) -> NoReturn:
 
 def _read_integer(value: Any, low: int, high: int, name: str) -> int:
     if value is None or value == "null":
-        return 0  # null in a list, or in quotes, is zero
+        return 0  # A null element of a list counts as zero, and so does the string "null".
     if type(value) is str:
         match = _INTEGER.fullmatch(value)
         if match is None or len(match[1]) > 20:
@@ -221,7 +221,7 @@ class MessageStream:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no incomplete object."""
+        """Whether the buffer has only whitespace, so that no partly received JSON object is left."""
         return not self._buffer.strip()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
@@ -239,7 +239,7 @@ class MessageStream:
             raise BadJson(f"a message has more than {self._bytes_max} bytes")
 
     def _find_end(self) -> int | None:
-        """The end of the first object; None if it is incomplete."""
+        """The offset just after the first JSON object in the buffer, or None if that object is incomplete."""
         buffer, at = self._buffer, self._scanned
         if not self._depth:
             if buffer[:1].isspace():

@@ -131,7 +131,7 @@ def range_part(key_values: Sequence[Any]) -> bytes:
 
 
 def _items(key: bytes, create_revision: int, mod_revision: int, version: int, lease: int, value: bytes) -> str:
-    """A key-value. Its key, revisions and version are never default values, so they are always written."""
+    """Encode one key-value as JSON. Its key, revisions and version are never empty or 0, so they are never omitted."""
     text = (
         f'{{"key":{_bytes(key)},"create_revision":"{create_revision}",'
         f'"mod_revision":"{mod_revision}","version":"{version}"'

@@ -24,7 +24,7 @@ from raftkv.wire.etcd import rpc_pb2 as rpc
 
 KEYS_PER_TURN: Final = 500  # Encoding this many keys takes one or two milliseconds.
 
-EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-values of an answer
+EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # It encodes a slice of a range's key-values.
 
 
 def next_page(command: Command, answer: Answer, *, serializable: bool = False) -> Command | None:
@@ -49,7 +49,7 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
     rest = limit - len(key_values) if limit > 0 else limit
     return [
         command[0],
-        flags | UNCOUNTED | (SERIALIZABLE if serializable else 0),  # the first page has the count
+        flags | UNCOUNTED | (SERIALIZABLE if serializable else 0),  # Only the first page counts the keys.
         key,
         range_end,
         rest,
@@ -61,7 +61,7 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
 
 
 class LongRange:
-    """The answer to one RANGE, page by page.
+    """Builds the response to one range request from the pages in which the range is read.
 
     The revision and the count come from the first page, whose read counted the keys of the whole range.
     """
@@ -93,7 +93,7 @@ class LongRange:
 
 
 def protobuf_part(key_values: Sequence[Any]) -> bytes:
-    """Key-values as bytes of a RangeResponse."""
+    """Encode key-values as a RangeResponse with only `kvs` set. Such parts can be concatenated."""
     response = rpc.RangeResponse()
     add = response.kvs.add
     for items in key_values:

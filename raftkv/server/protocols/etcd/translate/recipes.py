@@ -32,7 +32,7 @@ SESSION_EXPIRED: Final = Status(UNKNOWN, "mutex: session is expired")
 
 
 def prefix_of(name: bytes) -> bytes:
-    """The prefix of all queue keys of a name."""
+    """The prefix of the keys of all clients that hold or wait for the lock or election `name`."""
     return name + b"/"
 
 
@@ -45,7 +45,7 @@ def grant_command() -> Command:
 
 
 class QueueEntry(NamedTuple):
-    """An entry in the queue. `revision`: the create revision of its key, which decides the order."""
+    """A client's key in the queue of a lock or election. The queue is ordered by `revision`, the create revision."""
 
     key: bytes
     revision: int
@@ -55,14 +55,14 @@ class QueueEntry(NamedTuple):
 
 
 def enter_command(name: bytes, lease: int, value: bytes) -> Command:
-    """Create the queue entry of this lease, or read the existing one. Idempotent."""
+    """Join the queue of the lock or election `name`: create the key for this lease, or read it if it exists."""
     key, oldest = key_of(name, lease), oldest_command(name)
     create = builders.put(key, value, lease=lease)
     return builders.txn([builders.created_at(key, 0)], [create, oldest], [own_command(key), oldest])
 
 
 def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry:
-    """The queue entry, from the answer to `enter_command`."""
+    """Extract the client's entry in the lock or election queue from the answer to `enter_command`."""
     _, revision, succeeded, (own, oldest) = answer
     first_revision = oldest[2][0][1]
     created = revision
@@ -72,7 +72,7 @@ def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry
 
 
 def leave_command(key: bytes, revision: int) -> Command:
-    """Delete a queue entry if its key still has the create revision `revision`. The answer tells whether it did."""
+    """Leave a lock or election: delete `key` if its create revision is `revision`. The answer tells whether it was."""
     return builders.txn([builders.created_at(key, revision)], [builders.delete(key)])
 
 
@@ -82,7 +82,7 @@ def proclaim_command(key: bytes, revision: int, value: bytes, lease: int) -> Com
 
 
 def ahead_command(name: bytes, revision: int) -> Command:
-    """Read the entry directly ahead of the one created at `revision`."""
+    """Read the key that is directly ahead, in a lock or election queue, of the key created at `revision`."""
     return _first_by_creation(name, SORT_DESCEND, max_create=revision - 1)
 
 
@@ -100,7 +100,7 @@ def _first_by_creation(name: bytes, order: int, *, max_create: int = 0) -> Comma
 
 
 def own_command(key: bytes) -> Command:
-    """Read an entry by its key."""
+    """Read a client's own key in the queue of a lock or election."""
     return builders.range_(key)
 
 

@@ -13,7 +13,7 @@ from raftkv.wire.etcd import election_pb2, health_pb2, lock_pb2, reflection_pb2,
 from raftkv.wire.etcd.pool import POOL
 from raftkv.wire.etcd.statuses import INVALID_ARGUMENT, NOT_FOUND
 
-# The files with services. All of these services are served.
+# The modules of the .proto files that define gRPC services. raftkv serves all of these services.
 FILES: Final[tuple[ModuleType, ...]] = (
     rpc_pb2,
     lock_pb2,
@@ -60,7 +60,7 @@ def _refuse(response: Any, number: int, text: str) -> None:
 
 
 def _add_file(response: Any, file: FileDescriptor) -> None:
-    """Add a file and the files that it imports; imported files come later."""
+    """Add the descriptor of a .proto file to the response, followed by those of the files that it imports."""
     files: dict[str, bytes] = {}
     _collect(file, files)
     response.file_descriptor_response.file_descriptor_proto.extend(reversed(files.values()))

@@ -106,12 +106,12 @@ def delete_range_command(request: rpc.DeleteRangeRequest) -> Command:
 
 
 def transaction_command(request: rpc.TxnRequest) -> Command:
-    """A TXN. As in etcd, a transaction that only reads needs no log entry."""
+    """Translate a top-level transaction. As in etcd, one that only reads needs no Raft log entry."""
     return as_read(txn_command(request))
 
 
 def txn_command(request: rpc.TxnRequest) -> Command:
-    """A TXN, possibly nested. protobuf's parser limits the depth."""
+    """Translate a transaction and those nested in it. protobuf's parser has already limited the nesting depth."""
     return [
         TXN,
         _NO_SEQUENCE,
@@ -122,7 +122,7 @@ def txn_command(request: rpc.TxnRequest) -> Command:
 
 
 def _compare(compare: rpc.Compare) -> list[Any]:
-    """As in etcd, an operand that does not fit the target counts as zero or empty."""
+    """Translate a comparison. As in etcd, the operand is zero or empty unless the field that `target` names is set."""
     target = int(compare.target)
     field = _OPERAND_FIELDS.get(target)
     operand = getattr(compare, field) if field is not None and compare.HasField(field) else None
@@ -130,7 +130,7 @@ def _compare(compare: rpc.Compare) -> list[Any]:
 
 
 def _operation(operation: rpc.RequestOp) -> Command:
-    """An empty operation becomes an empty command, which is refused as in etcd."""
+    """Translate one operation of a transaction. An empty one becomes an empty command, which is refused as in etcd."""
     kind = operation.WhichOneof("request")
     if kind == "request_put":
         return put_command(operation.request_put)
@@ -158,7 +158,7 @@ def lease_revoke_command(request: rpc.LeaseRevokeRequest) -> Command:
 
 
 def lease_time_to_live_command(request: rpc.LeaseTimeToLiveRequest) -> Command:
-    """Only the leader answers LEASE_TTL, as it does keep-alives (replica/lessor.py)."""
+    """Translate a query for a lease's remaining TTL. Only the leader answers it (replica/lessor.py)."""
     return [LEASE_TTL, WITH_KEYS if request.keys else 0, request.ID]
 
 

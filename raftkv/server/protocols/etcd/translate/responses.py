@@ -149,5 +149,5 @@ def lease_leases_response(request: rpc.LeaseLeasesRequest, answer: Answer, ids: 
 
 
 def _seconds(ttl_ms: int) -> int:
-    """Rounded down, so that no lease expires earlier than reported. -1 (no lease) stays -1."""
+    """Convert a TTL to seconds, rounded down so that no lease expires earlier than reported. -1 (no lease) stays."""
     return ttl_ms // 1000

@@ -28,7 +28,7 @@ class SnapshotStream:
         self._hash = hashlib.sha256()
 
     def feed(self, data: bytes) -> Iterator[rpc.SnapshotResponse]:
-        """Messages for the next piece of the store's file."""
+        """Hash the next bytes of the store's file, and split them into messages of the snapshot stream."""
         self._hash.update(data)
         return self._cut(data)
 

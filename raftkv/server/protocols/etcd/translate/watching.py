@@ -27,7 +27,7 @@ _FILTERS: Final = {rpc.WatchCreateRequest.NOPUT: NO_PUT, rpc.WatchCreateRequest.
 
 
 def watch_command(request: rpc.WatchCreateRequest) -> Command:
-    """The WATCH_CREATE of a request.
+    """Translate etcd's request for a new watch into raftkv's WATCH_CREATE command.
 
     `watch_id`, `fragment` and `progress_notify` concern only the stream (server/protocols/etcd/watch.py).
     """
