@@ -8,7 +8,7 @@ from raftkv.wire.versions import TEAMS_FORMAT
 
 
 def set_limits(state: State, command: Command) -> Answer:
-    """Change all named limits or none. Creates no revision. Raises InvalidRequest."""
+    """Atomically change the cluster limits that the command names. Creates no revision. Raises InvalidRequest."""
     cluster = state.cluster
     validate(command, cluster.settings)
     settings = changed(cluster.settings, command[2])

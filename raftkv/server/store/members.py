@@ -143,7 +143,7 @@ class Cluster:
         return sorted({(node_id, NOSPACE if kind == OVER_QUOTA else kind) for node_id, kind in self.alarms})
 
     def raise_alarm(self, member: int, kind: int, on: bool) -> bool:
-        """A valid ALARM command: raise or clear an alarm. Returns False if there was nothing to clear.
+        """Apply a validated ALARM: raise or clear an alarm. Returns False if there was nothing to clear.
 
         Clearing NOSPACE also removes the OVER_QUOTA alarm that the member has raised itself. The member raises it again
         if its store is still over the quota.
@@ -169,7 +169,7 @@ class Cluster:
         return True
 
     def name_of(self, node_id: int) -> str:
-        """The member's name for messages, or else its id in hex: an alarm may be raised for an id that is no member."""
+        """The member's name for messages, or else its id in hex. The id may be unknown: an alarm can name any id."""
         member = self.members.get(node_id)
         return (member["name"] if member is not None else "") or f"{node_id:x}"
 
@@ -212,10 +212,11 @@ class Cluster:
             raise InvalidRequest(f"a cluster has at most {_MEMBERS_MAX} members")
 
     def pack(self) -> bytes:
-        """The record as bytes. They must be equal on all members, which compare a checksum of them."""
+        """Serialize the cluster record. The bytes must be equal on all members, because their checksum is compared."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
         raised = self.operator_alarms()
-        # Fields that later versions added are omitted until they are used, so that older members pack the same bytes.
+        # Fields that later releases added are omitted until they are used, so that members on an older release produce
+        # the same bytes.
         later: list[Any] = []
         if self.format > FIRST_FORMAT:
             later = [raised, self.downgrade, self.format]

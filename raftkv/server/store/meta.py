@@ -39,7 +39,7 @@ class StoredState:
 
 
 def load_state(keyspace: Keyspace) -> StoredState:
-    """The state as last committed, or that of an empty store. Raises Unsupported for a newer format, Corruption."""
+    """The last committed state, or that of an empty store. Raises Corruption, or Unsupported for a newer format."""
     return unpack_state(keyspace.get(META, STATE_KEY))
 
 

@@ -61,7 +61,7 @@ class Meta:
     last_page: int
     free: Tree
     main: Tree
-    flags: tuple[int, int]  # The flags of the free and the main tree. No commit changes them.
+    flags: tuple[int, int]  # The flags of the tree of free pages and of the main tree. No commit changes them.
 
 
 Trees: TypeAlias = dict[bytes, Tree]

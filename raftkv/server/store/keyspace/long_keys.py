@@ -56,7 +56,7 @@ def change_bucket(prefix: bytes, data: bytes, puts: Iterable[Item], deletes: Ite
 
 
 def split_long(puts: Iterable[Item], deletes: Iterable[bytes]) -> dict[bytes, tuple[list[Item], list[bytes]]]:
-    """The changes of long keys, grouped by the record that they share."""
+    """The puts and deletes of long keys, grouped by key prefix. Long keys with the same prefix share one record."""
     shared: dict[bytes, tuple[list[Item], list[bytes]]] = {}
     for item in puts:
         if len(item[0]) >= SHARED_KEY_BYTES:

@@ -53,7 +53,7 @@ class _Table:
 class MemoryKeyspace:
     """A keyspace in memory. It starts empty, or with the state that an earlier `dump` returned."""
 
-    may_be_changed = False  # This flag is never read, because no other program can change this memory.
+    may_be_changed = False  # The Keyspace interface requires this flag. This class never reads it.
 
     def __init__(self, dumped: bytes | None = None) -> None:
         self._tables = [_Table() for _ in TABLE_NAMES]

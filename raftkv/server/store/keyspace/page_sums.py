@@ -52,13 +52,13 @@ log = logging.getLogger("raftkv.storage")
 
 SUMS_SUFFIX: Final = "-sums"
 PAGES_PER_STEP: Final = 256
-PAGES_PER_PIECE: Final = 64  # Computing this many checksums takes a tenth of a millisecond.
+PAGES_PER_PIECE: Final = 64  # Checksums are computed in batches of this many pages, which take 0.1 ms each.
 
 _MAGIC: Final = b"\xf1Sum"
 # The header of a frame (one commit's record in the checksum file): magic, checksum, the counts of replaced and of new
 # pages, and both meta pages.
 _FRAME: Final = struct.Struct(f"<4sIII{META_BYTES}s{META_BYTES}s")
-_CHECKED_FROM: Final = 8  # A frame's checksum covers the bytes from this offset on.
+_CHECKED_FROM: Final = 8  # A record in the checksum file has its own checksum, which starts at this offset.
 _TRANSACTION_BYTES: Final = 8  # The transaction number is the last field of a meta page.
 REWRITTEN_FROM_BYTES: Final = 256 * 1024
 _NUMBERS: Final = "I"  # Page numbers have 32 bits, which is enough for a file of 16 TiB.
@@ -102,7 +102,7 @@ class PageSums:
         self._metas = (b"", b"")
         # The checksums of the pages that the last commit replaced. A reader may still use those pages.
         self._replaced: dict[int, int] = {}
-        self.trees: Trees = {}  # The trees of the last commit.
+        self.trees: Trees = {}  # LMDB's B-trees as of the last commit.
         self._log_bytes = 0  # The size of the checksum file. 0 means that the file must be rewritten.
         self._map: mmap.mmap | None = None
         self._view = memoryview(b"")
@@ -119,7 +119,7 @@ class PageSums:
             raise
 
     def close(self) -> None:
-        """Release the file."""
+        """Unmap and close the store's file."""
         self._unmap()
         if self.file >= 0:
             os.close(self.file)
@@ -197,7 +197,7 @@ class PageSums:
         """The error for a damaged page."""
         return damage(self._path, f"page {page} does not have its checksum", page * self._page_bytes)
 
-    # Opening.
+    # Checking and repairing the store's file when it is opened.
 
     def _find_page_bytes(self) -> int:
         """The page size, read from the second meta page. A file keeps the page size of the machine that created it."""
@@ -283,7 +283,7 @@ class PageSums:
     def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
         """Whether both meta pages differ from their saved copies, which makes the saved checksums unusable.
 
-        Raises Corruption if only one differs, unless a further commit explains that.
+        Raises Corruption if only one differs, unless it was written by the next commit, whose checksums were not saved.
         """
         known = [_transaction(meta) for meta in self._metas]
         newest = int(known[1] > known[0])
@@ -359,7 +359,7 @@ class PageSums:
         self._log_bytes = offset if offset == len(data) else 0
         return offset > 0
 
-    # Following the commits.
+    # Updating the checksums after each commit.
 
     def _follow(self, metas: tuple[bytes, bytes]) -> None:
         """Save checksums for the pages written since the last known commit, and verify the pages that they replace."""
@@ -469,7 +469,7 @@ class PageSums:
         if os.fstat(self.file).st_size > len(self._view):
             self._unmap()
             self._map = mmap.mmap(self.file, 0, prot=mmap.PROT_READ)
-            self._map.madvise(mmap.MADV_RANDOM)  # Read-ahead is turned off here too, as in `__init__`.
+            self._map.madvise(mmap.MADV_RANDOM)  # Read-ahead would load unverified pages into the page cache.
             self._view = memoryview(self._map)
 
     def _unmap(self) -> None:

@@ -1,8 +1,8 @@
 """The commands of leases: grant and revoke for clients, expire and checkpoint for the leader.
 
-Commands of the leader contain its term. In an entry of another term they change nothing: their proposer has lost
-leadership since, and its deadlines are obsolete (etcd#15247). Apply does not check deadlines. Only the leader's Lessor
-knows them.
+A leader's command contains its term, and is ignored if its log entry has another term. The proposer has then lost
+leadership, so its lease deadlines are obsolete (etcd#15247). Applying a command does not check deadlines, because only
+the leader's Lessor knows them.
 """
 
 import struct

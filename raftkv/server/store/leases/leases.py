@@ -112,7 +112,7 @@ class Leases:
         self.granted_or_ended: list[tuple[int, bool]] = []
         self.lost_keys: deque[tuple[bytes, str]] = deque(maxlen=LOST_KEYS_MAX)
         self.by_user = Tally()
-        self.keys_max = 1 << 62  # The most keys per lease. Apply sets it from the replicated settings.
+        self.keys_max = 1 << 62  # The most keys per lease. It is overwritten from the replicated settings.
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -162,7 +162,7 @@ class Leases:
         self.lost_keys = other.lost_keys
 
     def release(self, items_max: int) -> bool:
-        """Free some leases and keys of a closed store. Returns True when none are left."""
+        """Free the memory of some leases and their keys after the store was closed. Returns True when none are left."""
         while self._leases and items_max > 0:
             items_max -= 1 + len(self._leases.popitem()[1].keys)
         return not self._leases
@@ -173,7 +173,7 @@ class Leases:
             lease.is_restored = True
             self._leases_changed[lease_id] = lease.record()
 
-    # Apply.
+    # Changing the leases while log entries are applied.
 
     def grant(self, lease_id: int, ttl_ms: Milliseconds, user: str = "", stores_user: bool = False) -> None:
         """Add a lease."""
@@ -219,7 +219,7 @@ class Leases:
             self.granted_or_ended.clear()
         self.granted_or_ended.append((lease_id, granted))
 
-    # Commit.
+    # Handing the changes to the commit that writes them to disk.
 
     def take_changes(self) -> LeaseChanges:
         """The changes since the last call. Nothing is copied, so the event loop is not delayed."""
@@ -229,7 +229,7 @@ class Leases:
 
 
 def load_leases(keyspace: Keyspace) -> Leases:
-    """The leases as committed."""
+    """Load the leases and their attached keys from the keyspace."""
     leases = Leases()
     held = leases._leases
     start: bytes | None = b"\0"

@@ -94,7 +94,7 @@ class Compaction:
             self._rewrite_pages()
 
     def take_changes(self) -> list[TableChange]:
-        """The changes for the next commit.
+        """The table changes that compaction has planned, for the next commit to write.
 
         They are returned only once, so the caller must retry a failed commit with the same changes.
         """
@@ -116,12 +116,12 @@ class Compaction:
         self._phase, self._at_end = _WALKING, False
         self._resume: bytes | None = b"\0"
         self._encoded = self._key = b""
-        # The last visited record of the version index (table PAST). It lists pointers to old versions of one key. The
-        # newest of these versions can be removed if the key's next version is at or before the target revision, which
-        # is not known yet. The tuple is (record, header of its value, earlier pointers to keep, last pointer).
+        # A record of the version index (table PAST) lists old versions of one key. Whether the newest of them can be
+        # removed depends on the key's next version, which has not been read yet. The record waits here until then, as
+        # (record, header of its value, earlier pointers to keep, pointer to the newest version).
         self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
 
-    # PAST: find superseded versions.
+    # First phase: search the version index (table PAST) for superseded versions.
 
     def _walk(self) -> None:
         assert self._resume is not None, "the walk is not finished"
@@ -216,7 +216,7 @@ class Compaction:
             deletes.append(name)
         puts.append((new_name, head + b"".join(kept)))
 
-    # LOG: rewrite pages without the removed events.
+    # Second phase: rewrite the pages of the history (table LOG) without the removed events.
 
     def _rewrite_pages(self) -> None:
         pages_bytes = 0

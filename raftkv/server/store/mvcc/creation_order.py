@@ -15,8 +15,8 @@ from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.queue_entries import may_be_entry
 
 RANGES_MAX = 1_024
-# The most keys in the index, not counting the range with the most keys. Above this limit or RANGES_MAX, the oldest
-# range is evicted.
+# The limit on the number of indexed keys. The largest range does not count towards it. Above this limit or RANGES_MAX,
+# the oldest range is evicted.
 KEYS_MAX = 1_000_000
 
 _BLOCKS_FREED_PER_STEP: Final = 8
@@ -44,7 +44,7 @@ class OrderedRange:
         return len(self.positions)
 
     def ascending(self, oldest: Revision, newest: Revision) -> Iterator[bytes]:
-        """The keys created in these revisions (0: no bound), oldest first."""
+        """The keys whose create revision is from `oldest` to `newest`, oldest first. A bound of 0 means no bound."""
         return self._between(_position(oldest), _position(newest + 1) if newest else _AFTER_ALL)
 
     def descending(self, oldest: Revision, newest: Revision) -> Iterator[bytes]:
@@ -128,7 +128,7 @@ class CreationOrder:
             self.add(ordered, key, revision, lease)
 
     def deleted(self, key: bytes, revision: Revision) -> None:
-        """A key that was created at this revision was deleted."""
+        """Remove a deleted key from the index. `revision` is the key's create revision."""
         if self._starts and (ordered := self._range_of(key)) is not None:
             self._keys -= len(ordered)
             ordered.positions.discard(_position(revision, key))

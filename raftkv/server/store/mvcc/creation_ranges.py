@@ -1,4 +1,4 @@
-"""RANGE for the first keys of a long queue: sorted by creation, with a limit. Answered from creation_order.py.
+"""Answers a RANGE that is sorted by create revision and has a limit, from the index in creation_order.py.
 
 The answer must equal that of ranges.py: every member executes a range in a Raft log entry, and members of different
 versions must get the same result. The exception is the flag ENTRIES_ONLY, which returns only the keys of a lock's
@@ -65,7 +65,7 @@ class CreationCursor:
         self._answer: Answer = []
 
     def switch_store(self, mvcc: Mvcc) -> None:
-        """Continue in another store with the same state."""
+        """Continue the read in `mvcc`, which replaces the member's store and has the same contents."""
         self._mvcc = mvcc
         if self._plain is not None:
             self._plain.switch_store(mvcc)
@@ -83,7 +83,8 @@ class CreationCursor:
         # The index is completed even if this request can no longer use it, so that the next request need not scan.
         if ordered.resume is not None and not is_replaced:
             return False
-        # The index describes only the current revision, so an older revision also needs a plain read.
+        # Scan the range instead if its index was evicted, or if the read is at an older revision. The index describes
+        # only the current revision.
         if is_replaced or (self._at is not None and self._at != self._mvcc.revision):
             self._read_plainly()
             return False

@@ -1,4 +1,4 @@
-"""Pages of the history table LOG. One LMDB record holds many events, as writing 16 KiB costs as much as 100 bytes.
+"""Pages of the history table LOG. A page is one LMDB record with many events: 16 KiB is written as fast as 100 B.
 
 A page consists of a count, the offset of each event, and the events (records.py) in order of position. Its key is the
 position of its first event, and stays the same if compaction removes that event. Members commit at different times, so
@@ -45,7 +45,7 @@ def puts_of_page(page: bytes) -> list[bytes]:
 
 
 def find_event(page: bytes, position: bytes) -> bytes | None:
-    """The event at a position (12 bytes), or None."""
+    """The event at a position (revision and sub revision, 12 bytes), or None if the page does not have it."""
     assert len(position) == POSITION_BYTES, "a position is revision and sub"
     (count,) = _U32.unpack_from(page)
     low, high = 0, count

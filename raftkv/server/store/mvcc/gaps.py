@@ -11,7 +11,7 @@ BOUNDS_MAX = 4_096  # All gaps are dropped once they have this many start and en
 
 
 class Gaps:
-    """Ranges [start, end) that neither overlap nor touch."""
+    """Key ranges [start, end) that are known to be empty. They neither overlap nor touch."""
 
     __slots__ = ("_bounds",)
 
@@ -20,7 +20,7 @@ class Gaps:
         self._bounds: list[bytes] = []
 
     def skip(self, key: bytes) -> bytes:
-        """The first key from this one on that may exist."""
+        """The end of the empty range that contains `key`, or `key` itself if no known empty range contains it."""
         position = bisect_right(self._bounds, key)
         return self._bounds[position] if position % 2 else key
 

@@ -40,8 +40,8 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# `hash_piece` reads this many keys at a time, until it has PIECE_BYTES of data. This many typical job records are about
-# that size, so few keys are read in vain.
+# `hash_piece` reads keys in batches of this size until it has PIECE_BYTES of data. With typical records of the job
+# queue, one batch is about PIECE_BYTES, so few keys are read in vain.
 PIECE_KEYS_READ: Final = 96
 # A hash at a past revision must include the keys that were deleted since, so the later events are searched for deletes.
 # These two limits bound that search to tens of milliseconds.
@@ -166,8 +166,8 @@ def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after:
     Compacted, FutureRevision.
     """
     check_revision(mvcc, revision)
-    # A scan at an old revision normally searches for the keys that were deleted since. This function may skip those
-    # keys too, so it passes `()` as the deleted keys and saves that search.
+    # A scan at an old revision normally searches the history for keys that were deleted since. Here it is acceptable to
+    # miss those keys, so `()` is passed as the list of deleted keys, which saves the search.
     records, following = mvcc.scan(place[1:] or b"\0", None, revision, HEAD_ITEMS_PER_STEP, ())
     new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
     if following is not None and len(new) == len(records):
@@ -178,7 +178,7 @@ def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after:
 
 
 def after_compaction(place: bytes, compact_revision: Revision) -> bytes:
-    """The start of the next piece to hash after `hash_piece` has raised Compacted."""
+    """The position at which to continue hashing after `hash_piece` has raised Compacted."""
     return place if place[:1] != _EVENTS else max(place, _EVENTS + position_of(compact_revision + 1))
 
 

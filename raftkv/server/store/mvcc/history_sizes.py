@@ -1,7 +1,7 @@
 """How many bytes a compaction at a revision would free: the versions that were superseded up to it, and tombstones.
 
-Apply counts them from the moment the store is opened. The size of earlier history is estimated from a sample of its
-revisions. The figures are local to a member and are not stored. No decision of apply depends on them.
+Bytes are counted as entries are applied. The history from before the store was opened is estimated from a sample of its
+revisions. The figures are local to a member and are not stored. The result of applying an entry never depends on them.
 """
 
 from bisect import bisect_left, bisect_right

@@ -26,7 +26,7 @@ class KeyCounts:
         self._counts: list[int | None] = [None]
 
     def change(self, key: bytes, by: int) -> None:
-        """A key was created (1) or deleted (-1)."""
+        """Update the count for a key that was created (`by` is 1) or deleted (`by` is -1)."""
         block = bisect_right(self._starts, key) - 1
         count = self._counts[block]
         if count is not None:

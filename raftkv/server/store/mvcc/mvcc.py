@@ -38,7 +38,7 @@ from raftkv.server.store.steps import KEYS_PER_STEP
 from raftkv.wire.commands import Command
 
 _SLICE_BYTES_MAX = 1024 * 1024  # One step of a scan reads about this much from the keyspace at most.
-# Keys are counted in blocks of this size. A block takes a few milliseconds if its pages come from the disk.
+# Keys are counted in blocks of this many keys. Counting one block takes a few milliseconds if it is read from disk.
 KEYS_PER_BLOCK = 512
 # Listing this many keys without values takes as long as scanning one with its value.
 _KEYS_LISTED_PER_SCANNED: Final = 4
@@ -65,7 +65,7 @@ class Indexes:
         self.entries: CreationOrder | None = None
 
     def created(self, key: bytes, revision: Revision) -> None:
-        """A key was created at this revision."""
+        """Update the indexes for a key that was created at `revision`."""
         self.counts.change(key, 1)
         self.gaps.created(key)
         self.order.created(key, revision)
@@ -73,7 +73,7 @@ class Indexes:
             self.entries.created(key, revision)
 
     def deleted(self, key: bytes, revision: Revision) -> None:
-        """A key that was created at this revision was deleted."""
+        """Update the indexes for a deleted key. `revision` is the key's create revision."""
         self.counts.change(key, -1)
         self.order.deleted(key, revision)
         if self.entries is not None:
@@ -81,7 +81,7 @@ class Indexes:
 
 
 class Mvcc:
-    """The versioned map.
+    """The multi-version key-value map: the current keys and their history.
 
     `revision` is that of the last finished command. Changes of a command in progress have the next one.
     """
@@ -111,7 +111,7 @@ class Mvcc:
         self.keyspace = keyspace
         self.leases = leases  # Every put and delete of a leased key updates the key list of its lease.
         self.indexes: Indexes | None = None  # The indexes are created when a request first needs one.
-        self.sizes: RangeSizes | None = None  # This is set only while some role has a quota of bytes.
+        self.sizes: RangeSizes | None = None  # Bytes per key range, tracked only while some role has a byte quota.
         self.active = Overlay()
         self.frozen: Overlay | None = None
         self.revision = revision
@@ -138,13 +138,13 @@ class Mvcc:
         return self._committed_history_bytes + frozen_bytes + self.active.superseded_bytes
 
     def count_events(self, events: Sequence[bytes]) -> None:
-        """Add events of the entry that was applied to the statistics."""
+        """Update the statistics with events of the log entry that was just applied."""
         deletes = sum(map(_kind_of, events))
         self.stats.deletes += deletes
         self.stats.puts += len(events) - deletes
 
     def drop_frozen(self) -> None:
-        """Drop the frozen overlay, once its changes are committed to the keyspace."""
+        """Drop the frozen overlay (an in-memory layer of changes), once a commit has written it to the keyspace."""
         assert self.frozen is not None, "there is a frozen overlay"
         self._deleted_revision = max(self._deleted_revision, self.frozen.deleted_revision)
         self._committed_history_bytes += self.frozen.superseded_bytes
@@ -345,7 +345,7 @@ class Mvcc:
         return records, window.resume if cut is None else cut
 
     def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:
-        """Like `list_keys`, but only counts them."""
+        """Like `list_keys`, but returns the number of keys instead of the keys."""
         keys, resume = self.list_keys(start, end, items_max)
         return len(keys), resume
 
@@ -425,7 +425,7 @@ class Mvcc:
         return ordered, cut
 
     def _superseded(self, key: bytes, revision: Revision) -> bytes | None:
-        """The version of a key at `revision`, if its newest version is later or deleted."""
+        """The record that a key had at `revision`, or None. The key must have been overwritten or deleted since."""
         for layer in (self.active, self.frozen):
             pointer = version_index.newest_of(layer.pointers(key), revision) if layer is not None else None
             if pointer is not None:
@@ -480,7 +480,7 @@ class Mvcc:
         return record
 
     def _past_keys(self, start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
-        """The keys with superseded versions in table PAST, in order, and the first key beyond `keys_max` (or None)."""
+        """Up to `keys_max` keys that have old versions in table PAST, in order, and the next such key (or None)."""
         found: list[bytes] = []
         position = version_index.seek_key(start)
         while True:

@@ -13,7 +13,7 @@ from typing import Final
 from raftkv.common.units import Revision
 from raftkv.server.store.mvcc.records import POSITION_BYTES
 
-RECORD_OVERHEAD_BYTES: Final = 300  # The measured memory of one event's dict slots and object headers.
+RECORD_OVERHEAD_BYTES: Final = 300  # The memory that one event needs beyond its own bytes, as measured.
 INDEX_BYTES: Final = 20  # The disk space of the index entries that locate one event.
 
 MISSING: Final = b"\0missing"
@@ -35,7 +35,7 @@ class Overlay:
         # For each key, the positions of its old versions in the history. Most keys have only one, which is stored
         # without a list.
         self.past: dict[bytes, bytes | list[bytes]] = {}
-        self.unsorted: list[bytes] = []  # The keys of `head` that `sort_keys` has not added to `runs` yet.
+        self.unsorted: list[bytes] = []  # The changed keys that are not yet in the sorted lists of `runs`.
         # Sorted lists of keys. No key is in two lists, and each list is more than twice as long as the next.
         self.runs: list[list[bytes]] = []
         self.size_bytes = 0
@@ -85,7 +85,7 @@ class Overlay:
         return held if isinstance(held, list) else [held]
 
     def began_without(self, key: bytes) -> bool:
-        """Whether a key that this layer deletes was also created in it, so that no older layer has the key."""
+        """Whether `key` did not exist yet when this layer was started. The key must be deleted in this layer."""
         return self.pointers(key)[0] >= self.log[0][:POSITION_BYTES]
 
     def release(self, events_max: int) -> bool:
@@ -102,7 +102,7 @@ class Overlay:
         return not (self.runs or self.log or self.head or self.past)
 
     def sort_keys(self) -> None:
-        """Merge the unsorted keys into the runs."""
+        """Sort the newly added keys, and merge them into the sorted key lists in `runs`."""
         if not self.unsorted:
             return
         merged, self.unsorted = self.unsorted, []
@@ -114,7 +114,7 @@ class Overlay:
         self.runs.append(merged)
 
     def has_key_in(self, start: bytes, end: bytes | None) -> bool:
-        """Whether `window` would find a key."""
+        """Whether this layer has a put or a delete of a key in [start, end)."""
         if self.unsorted:
             self.sort_keys()
         for run in self.runs:

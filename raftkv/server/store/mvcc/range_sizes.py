@@ -1,4 +1,4 @@
-"""The bytes of the current keys and values in some sets of ranges, for the quotas of roles.
+"""Tracks how many bytes of current keys and values a set of key ranges holds, to enforce a role's quota.
 
 The keys that exist already are counted in steps, in key order, while writes go on. A change counts if its key is before
 the position of that scan; otherwise the scan will see it. Sizes are not stored: each member counts for itself.
@@ -33,7 +33,7 @@ def size_of(record: bytes | None) -> int:
 
 
 class RangeSize:
-    """The size of sorted, disjoint ranges. It is complete when `resume`, the next key to count, is None."""
+    """The total bytes in some sorted, disjoint key ranges. `resume` is the next key to count, or None when done."""
 
     __slots__ = ("_position", "ranges", "resume", "size_bytes")
 
@@ -72,7 +72,7 @@ class RangeSizes:
         return self._sizes[bisect_right(self._starts, key) - 1]
 
     def change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """The record of a key has changed. None: the key does not exist."""
+        """Update the sizes after a key's record changed from `old` to `new`. None means that the key is absent."""
         for size in self.containing(key):
             if size.resume is None or key < size.resume:
                 size.size_bytes += size_of(new) - size_of(old)

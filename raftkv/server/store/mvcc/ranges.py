@@ -93,13 +93,13 @@ class Sorter:
         self._merged = merge(*self._pieces, key=self._key, reverse=self._descending)
 
     def take(self) -> list[bytes]:
-        """The next records in order. `exhausted`: there are no more."""
+        """Return the next records in sorted order. Sets `exhausted` when none are left."""
         records = list(islice(self._merged, MERGED_PER_STEP))
         self.exhausted = len(records) < MERGED_PER_STEP
         return records
 
     def restart(self, records: list[bytes]) -> None:
-        """Continue with only these records, which are already sorted."""
+        """Replace the sorter's contents with `records`, which are already sorted."""
         self._pieces, self.count, self.held_bytes = [], 0, 0
         self._merged = iter(())
         if records:
@@ -150,7 +150,7 @@ def range_bound(key: bytes, range_end: bytes) -> bytes | None:
 
 
 class RangeCursor:
-    """One range in progress. Call `step` until it returns True, then `answer()`.
+    """One range read in progress. Call `step` until it returns True, then `answer()`.
 
     A step takes a few milliseconds at most. Raises FutureRevision or Compacted. Compacted can also be raised by `step`,
     if the revision is compacted between two steps. `live`: the range is part of a transaction and sees its changes.
@@ -192,8 +192,8 @@ class RangeCursor:
         self._full = self._count_only  # True once no further record can be added to the answer.
         self._more = False
         self._count = 0
-        # True once one step has counted keys beyond the request's limit by scanning them. If the range has even more
-        # keys, its count comes from the cache in key_counts.py.
+        # Keys beyond the request's limit must still be counted. One step does that by scanning, and sets this flag. If
+        # the range has even more keys, its count comes from the cache in key_counts.py.
         self._is_long = False
         # A read at an old revision computes its key count as the current count minus `_gained`. `_gained` is the number
         # of keys created minus those deleted in the range, from that revision up to the event at `_position`.
@@ -278,7 +278,7 @@ class RangeCursor:
             self._next = None
 
     def _count_all(self, at_head: bool) -> None:
-        """Count the whole range, one step at a time. Writes may come in between."""
+        """Do one step of counting all keys of the range. Writes may be applied between two steps."""
         mvcc = self._mvcc
         if not at_head:
             position = self._position or position_of(self._revision + 1)

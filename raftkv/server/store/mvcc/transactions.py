@@ -77,7 +77,7 @@ def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, revision: Revis
 
 
 def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Steps[Plan]:
-    """Evaluate the compares at a revision (None: now)."""
+    """Select the branches to execute, by evaluating the compares at `revision` (None: the current revision)."""
     plan = Plan()
     waiting = [command]  # A stack: the next operation is at the end.
     while waiting:
@@ -141,7 +141,7 @@ def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> S
         if number:
             yield
             if revision is not None:
-                check_revision(mvcc, revision)  # it may have been compacted meanwhile
+                check_revision(mvcc, revision)  # The revision may have been compacted during the yield.
         if not all(_holds(compare, record) for record in records):
             return False
         is_empty = is_empty and not records
@@ -196,7 +196,7 @@ def _execute(
     transaction's earlier writes.
     """
     responses: list[list[Any]] = []  # The responses of the innermost open transaction.
-    outer: list[list[list[Any]]] = []  # The responses of the transactions that enclose it.
+    outer: list[list[list[Any]]] = []  # The responses of the transactions that enclose the innermost one.
     begun = 0
     for operation in plan.operations:
         kind: int = operation[0]

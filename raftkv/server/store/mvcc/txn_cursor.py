@@ -22,7 +22,7 @@ class TxnCursor:
         self.switch_store(mvcc)
 
     def switch_store(self, mvcc: Mvcc) -> None:
-        """Start again in another store with the same state."""
+        """Restart the transaction in `mvcc`, which replaces the member's store and has the same contents."""
         self._steps = read_txn(mvcc, self._command, self._reply_bytes_max, mvcc.revision)
 
     def step(self) -> bool:

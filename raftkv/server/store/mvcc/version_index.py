@@ -21,7 +21,7 @@ from raftkv.server.store.mvcc.records import POINTER_BYTES, POSITION, POSITION_B
 PLAIN_KEY_BYTES: Final = 448
 _DIGEST_BYTES: Final = 16
 _LONG_KEY_BYTES: Final = PLAIN_KEY_BYTES + _DIGEST_BYTES
-_POINTERS_MAX: Final = 100  # per record: about 1.3 KB, so that LMDB needs no overflow pages
+_POINTERS_MAX: Final = 100  # A record with this many pointers has about 1.3 KB, so it needs no LMDB overflow page.
 _U32: Final = struct.Struct(">I")
 
 assert _LONG_KEY_BYTES + POSITION_BYTES < SHARED_KEY_BYTES, "records of PAST are never shared"
@@ -50,7 +50,7 @@ def is_long(encoded: bytes) -> bool:
 
 
 def decode_item(item: Item) -> tuple[bytes, bytes]:
-    """The user key of a record and its encoded form."""
+    """The user key that a record of the version index belongs to, both plain and encoded."""
     encoded = item[0][:-POSITION_BYTES]
     if is_long(encoded):
         (key_bytes,) = _U32.unpack_from(item[1])

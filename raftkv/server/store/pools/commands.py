@@ -125,7 +125,7 @@ def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amou
 
 
 def delete_pool(state: "State", command: Command) -> Answer:
-    """POOL_DELETE."""
+    """POOL_DELETE: delete a pool."""
     validate(command, state.cluster.settings)
     name = command[2]
     pools = state.pools
@@ -246,7 +246,7 @@ def _request_of(state: "State", command: Command) -> Request:
 
 
 def _lowest_limit(limits: list[int]) -> int:
-    """The lowest limit. 0 means no limit."""
+    """The lowest limit that is not 0. A limit of 0 means unlimited, and is returned if there is no other."""
     return min((limit for limit in limits if limit), default=0)
 
 
@@ -371,7 +371,7 @@ def _drop(state: "State", request: Request) -> None:
 
 
 def _key_text(request: Request, state: str = "waiting") -> bytes:
-    """The value of the request's key, for clients that watch it."""
+    """Describe a request as the value of the key that mirrors it in the store. Clients can watch that key."""
     fields: dict[str, Any] = {
         "demand": request.demand,
         "tenant": request.tenant,

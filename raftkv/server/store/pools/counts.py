@@ -14,13 +14,13 @@ class Holder(NamedTuple):
 
 
 def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str | Holder]:
-    """The keys under which a request is counted. The first is its user or, if it has no user, its tenant."""
+    """The counters that a request adds to. The first is that of its user or, if it has no user, of its tenant."""
     of_tenant: list[str | Holder] = [Holder(None, tenant)] if tenant else []
     if user:
         return [user, *of_tenant]
-    # A request without a user is counted twice in each of its pools: for its tenant, and in the pool's total. If it has
-    # a tenant, it is also counted for that tenant across all pools. Requests without a tenant share no such count,
-    # because they may come from unrelated teams.
+    # A request without a user adds to two counters in each of its pools: its tenant's and the pool's total. It also
+    # adds to its tenant's total over all pools. Requests without a tenant have no total over all pools, because they
+    # may come from unrelated teams.
     return [*of_tenant, *(Holder(pool, each) for pool in pools for each in (tenant, None))]
 
 

@@ -50,7 +50,7 @@ class Ladder:
         self._bits_of = bits_of
         self._blocks = [ordered[start : start + BLOCK_ITEMS] for start in range(0, len(ordered), BLOCK_ITEMS)]
         self._bits = [self._union(block) for block in self._blocks]
-        self._before = [0]  # Entry n is the set of the first n blocks. The list is extended on demand.
+        self._before = [0]  # Entry n is the union of the first n blocks' bit sets. It is computed on demand.
         self._known: dict[tuple[int, int], Bits] = {}  # Recent results of `below`, by block and index in the block.
         self.all: Bits = reduce(or_, self._bits, 0)
 

@@ -37,7 +37,7 @@ class _Unknown(Exception):
 
 
 class _Planned(NamedTuple):
-    """A request that is ahead in a pool's queue: the latest time at which it ends, and the machines it may get."""
+    """The forecast for a request further ahead in the queue: its latest end time, and the machines it may get."""
 
     ends_ms: Milliseconds
     id: str
@@ -101,7 +101,7 @@ class _Bounds:
             except _Unknown as unknown:
                 unlimited = unlimited or unknown.unlimited
                 continue
-            # With no request ahead, the result of `_in_order` is exact, so `_in_any_order` cannot improve it.
+            # If no request is ahead in the queue, the first bound (`_in_order`) is exact, so the second is not needed.
             if starts_ms < NEVER_MS and not self._before:
                 break
         return starts_ms, unlimited
@@ -118,7 +118,7 @@ class _Bounds:
     def _run_ms(self, request: Request) -> Milliseconds:
         return request.max_run_ms + grace_ms(request, self._requests.pools) if request.max_run_ms else NEVER_MS
 
-    # Which requests can be granted before this one.
+    # Finding the requests that can be granted before the one whose start time is being computed.
 
     def _keeps_place(self) -> bool:
         """Whether the order of the queue up to this request cannot change."""
@@ -318,10 +318,10 @@ class _Bounds:
                     load = max(load, -(-amount * _WHOLE // full[resource]))
             if load and one is not self._request:
                 runs.append((self._left_ms(one), min(load, _WHOLE)))
-        # Find the longest time T for which the holders can keep all machines full. Work is load times duration: full
-        # machines need count * _WHOLE * T of it, and a holder supplies its load * min(its run time, T). `work` is the
-        # work of the holders that have ended by T. `lack` is the load that the other holders leave unfilled. The ended
-        # holders must make up for that, so T is work / lack.
+        # Find the longest time T for which the requests in `runs` can keep all machines full. A request's load is the
+        # part of a machine that it occupies. Requests that run for at least T occupy their part all the time, and
+        # `lack` is the capacity that they leave free. The shorter requests must fill that capacity. `work` is the sum
+        # of their load * run time, so they can fill it for T = work / lack.
         work, lack = 0, count * _WHOLE - sum(load for _, load in runs)
         for run_ms, load in sorted(runs):
             if lack > 0 and (run_ms == NEVER_MS or work < lack * run_ms):
@@ -334,7 +334,7 @@ class _Bounds:
         return work // lack
 
     def _left_ms(self, request: Request) -> Milliseconds:
-        """For how long a grant or request can run from `from_ms` on."""
+        """The longest time that a grant or a waiting request can still run, counted from `self._from_ms`."""
         if request.waits or not request.max_run_ms:
             return self._run_ms(request)
         return max(0, self._requests.end_ms(request) - self._from_ms)
@@ -401,9 +401,9 @@ def _meet(machines: Bits, others: Bits) -> bool:
 
 
 def _largest(holders: list[Request], line: Line, resources: Amounts) -> Request | None:
-    """The request to name as the cause of the wait. Grants are preferred, then whichever has most of `resources`.
+    """Choose which of `holders` to report to the client as the reason why its request waits.
 
-    Every member chooses the same one.
+    Granted requests are preferred, then the one with the most of `resources`. Every member chooses the same one.
     """
     names = sorted(resources)
 

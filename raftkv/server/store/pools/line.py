@@ -34,7 +34,7 @@ class Tenant:
     def __init__(self) -> None:
         self.waiting: Bits = 0
         self.used: Amounts = {}
-        self.grants: list[tuple[Revision, str, Request]] = []  # The grants are sorted by submission of their requests.
+        self.grants: list[tuple[Revision, str, Request]] = []  # The grant that was requested first comes first.
         # For each resource, the tenant's first waiting request that is currently over the quota.
         self.holders: dict[str, Item] = {}
         self.share_items: list[Item] = []
@@ -50,8 +50,8 @@ class Line:
         self.name = name
         self.pool = pool
         self.order = Ladder()  # All waiting requests, sorted by the key that the method `place` returns.
-        # The requests whose queue position follows this pool's settings. A request for several pools is ranked by only
-        # one of them (`Requests.lane`).
+        # The requests whose queue position is decided by this pool's settings. If a request asks for several pools, the
+        # settings of only one of them decide.
         self.ranked: Bits = 0
         self.wants: dict[str, Ladder] = {}  # For each resource, the requests sorted by the amount that they want.
         self.avoiders: dict[str, Bits] = {}  # For each machine, the requests that avoid it.
@@ -62,10 +62,10 @@ class Line:
         self.held: Bits = 0
         # The requests that were moved ahead of the fair-share order so that they do not starve (`Request.keeps_turn`).
         self.keeping: Bits = 0
-        self.shares = Ladder(bits_of=int)  # Each item is (share, tenant, set of requests).
+        self.shares = Ladder(bits_of=int)  # The fair-share order: (share of the pool, tenant, its requests).
         self.tenants: dict[str, Tenant] = {}
-        self.stale: set[str] = set()  # The tenants that `refresh` must update.
-        # For each other pool, how many of this pool's waiting requests also want that one.
+        self.stale: set[str] = set()  # The tenants whose quota state and fair share are out of date.
+        # A request can ask for several pools. This counts, per other pool, the requests waiting here that ask for it.
         self.links: dict[str, int] = {}
         self.granted = 0
         self.used: Amounts = {}
@@ -94,7 +94,7 @@ class Line:
         lead = -of_class if pool.share else 0
         return lead, self.slope * request.submitted_ms - weight, request.order, request.id, number
 
-    # Changes.
+    # Updating the index when requests, grants or machines change.
 
     def set_machines(self) -> None:
         self.machines = Machines(self.pool.machines, self.used_on)
@@ -128,7 +128,7 @@ class Line:
             self.unable |= bit
 
     def check_sizes(self, waiting: dict[int, Request], *, has_new_machines: bool) -> None:
-        """Recompute `unable` after a change of the capacity, the machines or the quotas."""
+        """Recompute which requests are too large to be granted, after the capacity, machines or quotas changed."""
         if has_new_machines:
             self.set_machines()
             self.cornered = 0
@@ -212,7 +212,7 @@ class Line:
     def _link(self, request: Request, sign: int) -> None:
         _add(self.links, {name: 1 for name in request.demand if name != self.name}, sign)
 
-    # Quotas and shares.
+    # Applying the tenants' quotas, and ordering the tenants by fair share.
 
     def refresh(self, able: Bits, waiting: dict[int, Request]) -> None:
         """Recompute the quota state and fair shares of changed tenants, and the requests that fit changed machines.
@@ -259,9 +259,9 @@ class Line:
             tenant.share_items.append((_BEFORE_ALL_SHARES, name, keeping))
             rest ^= keeping
         if tenant.grants and rest & able & self.ranked:
-            # Tenants that use less of the pool go first. When the tenant's first waiting request is ranked, grants that
-            # have overtaken it do not count as usage. Otherwise the tenant's small requests could keep its usage high
-            # for ever, and its large request would starve.
+            # Tenants that use less of the pool go first. A tenant's small requests could overtake its large one and
+            # keep its usage high, so that the large one starves. To prevent that, the tenant's first waiting request is
+            # ranked by a usage that leaves out the grants that have overtaken it.
             number = self.order.first(rest & able & self.ranked)[-1]
             first, used = waiting[number], dict(tenant.used)
             for _, _, grant in tenant.grants[bisect_left(tenant.grants, (first.order + 1,)) :]:
@@ -345,8 +345,8 @@ class Matches:
         self._levels = levels
         self._of: list[Bits] = [0] * len(levels.of)
         self._outdated: Bits = line.machines.all  # The machines that `update` must recompute.
-        # Bits of removed requests are cleared lazily. This maps each such bit number to the machines whose set of
-        # requests still contains it.
+        # Each machine has a bit set of the requests that fit on it. A removed request's bit is cleared lazily. This
+        # maps the number of such a bit to the machines that still have it set.
         self._left: dict[int, Bits] = {}
         # A cache of the method `on`: for a set of machines, the requests that fit on one of them.
         self._known: dict[Bits, Bits] = {}

@@ -143,7 +143,7 @@ class Machines:
         return (found & ~self.named(avoid) or found) if avoid else found
 
     def lack(self, levels: Levels, wanted: Amounts, among: Bits, what: str) -> dict[str, Any]:
-        """Describe the resource that is short on the machine that comes closest to `wanted`.
+        """Find the machine that comes closest to having `wanted`, and describe the resource that it lacks.
 
         `what` is the field name under which the machine's amount is reported.
         """

@@ -141,7 +141,7 @@ def unpack_request(data: bytes) -> Request:
 
 
 def settings_of(pool: Pool) -> dict[str, Any]:
-    """The settings of a pool as a dict. Those that the first version of POOL_SET lacked are omitted unless set."""
+    """A pool's settings as a dict. Settings newer than the first version of POOL_SET are included only if set."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
     if pool.weight_max is None:
         del settings["weight_max"]
