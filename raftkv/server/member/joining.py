@@ -61,8 +61,8 @@ FILE_NAME: Final = "joining.json"
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 # Retrying does not help after these errors.
 _FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
-# These errors tell the user to set login options that only the client has. So `join` replaces their messages with
-# advice about the member's `join_user` setting.
+# The messages of these login errors advise options of the client, which a member does not have. So `join` replaces them
+# with advice about the member's `join_user` setting.
 _LOGIN_REFUSED = (UserEmpty, AuthFailed, PermissionDenied)
 
 
@@ -70,7 +70,7 @@ class NoMembership(enum.Enum):
     """Why a member cannot start on a data directory in its current state."""
 
     REMOVED = enum.auto()  # The member was removed from the cluster, and has not been added again.
-    HAS_TO_JOIN = enum.auto()  # The member has no data, and must get its membership from `join`.
+    HAS_TO_JOIN = enum.auto()  # The member has no data, and must ask an existing cluster to add it.
 
 
 async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | NoMembership:
@@ -100,7 +100,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
 
 
 def found(config: DaemonConfig) -> Membership:
-    """The membership of a founding member. Raises ConfigError."""
+    """Build the membership of a member that bootstraps a new cluster. Raises ConfigError."""
     if not config.initial_cluster:
         raise ConfigError(
             f"--initial-cluster or --join: is required on an empty data directory, for example {config.name}="
@@ -160,7 +160,7 @@ async def join(
     command = builders.change_members({"add": [new_member]})
     others = [address for address in config.join if address not in (config.advertise, *config.listen)]
     addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
-    refused_by = ""  # the address of the last refusal
+    refused_by = ""  # The address of the member that last refused the request to join.
     while True:
         is_named = bool(leaders)  # True if another member has named the next address as the leader.
         address = leaders.pop() if is_named else next(addresses)
@@ -231,7 +231,7 @@ async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]
     """
     while True:
         await asyncio.sleep(SEARCH_AGAIN_SECONDS)
-        # Keep waiting if the cluster at a `join` address has another name. That error is raised at the next start.
+        # A cluster with another name at a `join` address is ignored here. The next start reports it as an error.
         with contextlib.suppress(ClusterMismatch, ConfigError):
             if address := await _find_cluster(config):
                 on_found(address)
@@ -239,7 +239,7 @@ async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]
 
 
 async def _find_cluster(config: DaemonConfig) -> str:
-    """The first `join` address whose member belongs to a cluster; empty if there is none. Raises ClusterMismatch."""
+    """The first `join` address at which a cluster member answers; "" if there is none. Raises ClusterMismatch."""
 
     async def is_member(address: str) -> bool:
         if (answer := await probe(address, config)) is None:
@@ -335,8 +335,8 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
         try:
             unpacker.feed(data)
             for answered_id, answer in unpacker:
-                # `answer[0]` is tested first, so that an empty answer raises LookupError and is reported as a
-                # ProtocolError below.
+                # The order of the two tests matters: `answer[0]` raises LookupError for an empty answer, whatever its
+                # id. The handler below reports that as a ProtocolError.
                 if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:

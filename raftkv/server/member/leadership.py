@@ -27,9 +27,9 @@ REQUEST_SECONDS_MAX = 5.0
 
 
 class TransferRequest(NamedTuple):
-    """A client's request that waits for a transfer."""
+    """A client's request to transfer leadership, while it waits for the result."""
 
-    target: NodeId | None  # None: any member
+    target: NodeId | None  # The member that should become leader; None if any member will do.
     deadline: float  # The request fails at this time, in seconds on the monotonic clock.
     done: Callable[[Answer], None]
 
@@ -48,10 +48,10 @@ class Leadership:
     ) -> None:
         self._raft = raft
         self._service = service
-        self._now = now  # in seconds, monotonic
+        self._now = now  # It returns the monotonic time in seconds.
         self._members = members
         self._schedule = service.run_queue.schedule
-        # This is true after a fatal error. A shutdown then stops waiting, because Raft no longer runs.
+        # This callback returns True after a fatal error. A shutdown then stops waiting, because Raft no longer runs.
         self._is_stopped = is_stopped
         self._requests: list[TransferRequest] = []
         self._unhealthy_leader = UnhealthyLeaderPolicy(raft)
@@ -61,10 +61,10 @@ class Leadership:
         self.transfers_started = 0  # Counts the transfers that this member started without a request.
         self.stalled_seconds = 0.0  # How long the current fsync has been stalled; 0 if none is.
 
-    # Transfers on request.
+    # Leadership transfers that a client requests.
 
     def transfer(self, target: NodeId | None, done: Callable[[Answer], None]) -> None:
-        """Transfer leadership; `done` gets the answer when there is a new leader, or the error."""
+        """Transfer leadership. `done` is called once a new leader is known, or with an error if the transfer fails."""
         if self._raft.role != LEADER:
             done(failure(self._service.not_leader_error()))
             return
@@ -111,10 +111,10 @@ class Leadership:
     def _name(self, node_id: NodeId) -> str:
         return name_of(node_id, self._members())
 
-    # Transfers that this member starts itself.
+    # Leadership transfers that this member starts itself.
 
     def start_transfer(self, reason: str) -> bool:
-        """Start a transfer to the best voter, if this member leads. Returns False if no voter can take over."""
+        """Start a leadership transfer if this member leads. Returns False if no voter can take over."""
         if self._raft.role != LEADER or self._raft.is_transferring:
             return True
         try:
@@ -181,7 +181,7 @@ class Leadership:
         self._unhealthy_leader.on_snapshot_failed(int(self._now() * 1000))
 
     def on_snapshot_made(self) -> None:
-        """This member can make snapshots again."""
+        """Record that this member has made a snapshot, so an earlier failure to make one no longer counts."""
         self._unhealthy_leader.on_snapshot_made()
 
     async def transfer_before_stop(self, deadline: float) -> None:

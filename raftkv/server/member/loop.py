@@ -36,7 +36,7 @@ from raftkv.server.transport.peers import PeerTransport
 
 log = logging.getLogger("raftkv.loop")
 
-HOUSEKEEPING_TICKS = 20  # This is half a second with 25 ms ticks.
+HOUSEKEEPING_TICKS = 20  # Housekeeping runs once per this many ticks: twice a second with 25 ms ticks.
 MEMORY_TICKS = 4
 # When a peer connects, a new member checks whether it may bootstrap the cluster. It repeats the check after this delay,
 # which is one heartbeat interval.
@@ -54,7 +54,7 @@ def monotonic_ms() -> int:
 
 
 def fatal_error_of(context: Mapping[str, Any]) -> BaseException | None:
-    """The error in the context of an asyncio exception handler, if it must stop the member.
+    """Return the exception that asyncio reports in `context`, if that exception must stop the member.
 
     Returns None for other errors, such as too many open files.
     """
@@ -67,7 +67,7 @@ class PeerNetwork:
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
-        # It is set once the peer port listens. Until then, messages are dropped.
+        # The transport is set once the peer port listens. Until then, messages are dropped.
         self.transport: PeerTransport | None = None
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -79,7 +79,7 @@ class PeerNetwork:
             self.transport.send(messages, at_once=True)
 
     def forward(self, request_id: int, target: NodeId, payload: bytes) -> bool:
-        """Forward a client's request to the leader. False: there is no connection to it."""
+        """Forward a client's request to the leader. Returns False if there is no connection to the leader."""
         message = Forward(request_id, self._node_id, target, payload)
         is_sent = self.transport is not None and self.transport.send([message])
         outcome = "forwarded" if is_sent else "no connection to forward"
@@ -218,7 +218,7 @@ class ReplicaLoop:
             run_queue.is_awake = False
 
     def _ends_waiting(self, founding: FoundingWait, messages: Sequence[Any]) -> bool:
-        """Whether these messages end the wait for the other founders.
+        """Whether these messages end this member's wait for the other initial members of a new cluster.
 
         A waiting member does not vote, but it follows a leader that the others have elected.
         """
@@ -289,15 +289,15 @@ class ReplicaLoop:
             error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
         # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
-        # The message may tell the operator to replace this member. Omit that part, because the member may still repair
-        # itself. If the repair fails, main.py prints the advice.
+        # The error text may advise the operator to replace this member. That advice is not logged here, because the
+        # member may still repair itself. If the repair fails, main.py prints the advice.
         cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
         log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
             self.failed.set_result(error)
 
     def errors(self) -> list[str]:
-        """Errors for the status: the fatal error of this member, and members whose store differs."""
+        """The errors in this member's status: its own fatal error, and reports of members whose store has diverged."""
         fatal = self._storage.refusal if self._stopped else None
         return [f"{fatal.code}: {fatal.message}" for fatal in (fatal,) if fatal is not None] + self.divergence.errors()
 
@@ -438,7 +438,7 @@ class ReplicaLoop:
         else:
             log.warning("the store is within its quota again: accepting writes")
 
-    # Leadership.
+    # Changes of the Raft leader.
 
     def _on_leader_change(self, change: RoleChange) -> None:
         leader = self._service.leader_hint()

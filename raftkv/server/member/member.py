@@ -147,12 +147,13 @@ class Member:
         """The state of this member's wait for the other initial members before bootstrap; None if it is not waiting."""
         return self.peer_registry.founding
 
-    # Construction.
+    # Helpers of `__init__` that create the member's parts.
 
     def _open_data(self, store_damage: str) -> tuple[Wal, SavedState]:
         """Open log and store. Raises RaftKVError; the caller may try again after NoSpace."""
         config, membership, directory = self.config, self.membership, self.directory
-        # Create the log before the store: a store without a log means that the member has lost its votes.
+        # Create the log before the store. Otherwise a crash in between would leave a store without a log, which looks
+        # as if the member had lost its log and the votes in it.
         identity = Identity(config.cluster_name, membership.node_id, config.name, membership.incarnation)
         files = directory.read_log(identity, config.limits)
         with contextlib.ExitStack() as on_error:
@@ -296,7 +297,7 @@ class Member:
         self.peers.needed_message_bytes = lambda: self.storage.store.limits_in_force.peer_message_bytes
         self.peers.conflicts.explain_foreign = self.peer_registry.explain_foreign
 
-    # Events.
+    # Event handlers, periodic checks, and their helpers.
 
     @property
     def _has_data(self) -> bool:
@@ -376,7 +377,7 @@ class Member:
             # Save the cluster id outside the store, so that the member still recognizes its cluster if it loses the
             # store.
             self.membership = replace(self.membership, cluster_id=cluster_id)
-            with contextlib.suppress(OSError):  # the next start tries again
+            with contextlib.suppress(OSError):  # If saving fails, the next start tries again.
                 save_membership(path, self.membership)
         if not self._is_whole and is_ready():
             self._is_whole = True

@@ -49,7 +49,7 @@ class PeerRegistry:
         self._removed_count = 0
         # Members of this cluster that have connected with the data of an older cluster.
         self._older: dict[NodeId, Hello] = {}
-        self.founding: FoundingWait | None = None  # It is set while this member waits to found a cluster.
+        self.founding: FoundingWait | None = None  # It is set while this member waits to bootstrap a cluster.
         if tls is not None:
             tls.known_members = self.known_members
 
@@ -66,13 +66,13 @@ class PeerRegistry:
         return {node_id: name for node_id, (name, _) in self.known_members().items()}
 
     def check(self, hello: Hello) -> Refused | None:
-        """The reason to refuse a peer with this Hello; None to accept it. Raises Overloaded.
+        """The reason to refuse a peer that sent this handshake; None to accept it. Raises Overloaded.
 
         If both sides have a cluster id, the caller has already checked that the ids match.
         """
         store, node_id = self._storage.store, hello.node_id
         known = self.known_members()
-        # The id in member.json survives the loss of the store.
+        # The file member.json keeps a copy of the cluster id, in case the store is lost.
         cluster_id = store.cluster_id or self._membership.cluster_id
         not_a_member = f"member {hello.name!r} ({node_id:x}) {WORDS[UNKNOWN]}"
         if self.founding is not None:
@@ -127,9 +127,9 @@ class PeerRegistry:
     def _has_older_data(self, foreign: Hello) -> bool:
         """Whether a peer from another cluster has data that is older than this cluster.
 
-        The peer connects to this address, so its cluster once had a member here. If this cluster was bootstrapped
-        empty, it took over the address later, so it is the newer one. That does not follow if the peer has ever run in
-        this cluster: then its data directory was swapped since, and the age of that data is unknown.
+        The peer connects to this member's address, so the peer's cluster used that address before this cluster did.
+        The peer's data is therefore older, with two exceptions. This cluster may have been restored from earlier data.
+        Or the peer once belonged to this cluster, and has since been given another data directory of unknown age.
         """
         store = self._storage.store
         has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
@@ -162,8 +162,9 @@ class PeerRegistry:
         self.check_refusals(peers)
 
     def _addresses(self, removed: Collection[NodeId]) -> dict[NodeId, str]:
-        """The recorded peer addresses, one member per address: two links to one process would disconnect each other.
+        """The recorded peer addresses, with at most one member per address.
 
+        Two connections to the same process would disconnect each other.
         Two members share an address after a mistake in initial_cluster, or when one has replaced the other.
         """
         known = self.known_members()

@@ -8,16 +8,16 @@ from raftkv.server.raft.node import Raft
 
 log = logging.getLogger("raftkv.quorum")
 
-LOST_SECONDS = 2.0  # An election, or the start of a whole cluster, takes less than this.
+LOST_SECONDS = 2.0  # The quorum counts as lost after this time. An election or a cluster start takes less.
 
 
 class QuorumReporter:
-    """Writes one line when the quorum is lost, and one when it is back."""
+    """Logs one message when the quorum is lost, and one when it is back."""
 
     def __init__(self, raft: Raft, names: Callable[[], Mapping[NodeId, str]], now: Callable[[], float]) -> None:
         self._raft = raft
         self._names = names
-        self._now = now  # in seconds, monotonic
+        self._now = now  # It returns the monotonic time in seconds.
         self._present_at = now()
         self._is_lost = False
 

@@ -11,7 +11,7 @@ MEMBERS: Final = frozenset({"peer", "leader", "vote", "voters"})
 
 
 def log_decisions(member_names: Callable[[], Mapping[NodeId, str]]) -> Callable[..., None]:
-    """Build the `trace` callback for a core. `member_names` returns the names of the known members by id."""
+    """Build the `trace` callback for the Raft core. `member_names` returns the known members' names by id."""
 
     def name_of(node_id: NodeId) -> str:
         return "none" if node_id == NO_NODE else member_names().get(node_id) or f"{node_id:x}"

@@ -17,7 +17,7 @@ STEP_S: Final = 5
 STEPS_PER_MINUTE: Final = 60 // STEP_S
 STEPS_KEPT: Final = 15 * STEPS_PER_MINUTE
 TIMES_KEPT_MAX: Final = 4_096
-TIMES_PRECISION: Final = 0.005  # An old time may be off by this fraction of its age.
+TIMES_PRECISION: Final = 0.005  # The time recorded for an old revision may be off by this fraction of its age.
 TIMES_SENT_MAX: Final = 512
 
 
@@ -43,14 +43,14 @@ class RecentSamples:
         self._samples: deque[tuple[int, Sample]] = deque(maxlen=STEPS_KEPT)
 
     def tick(self, now: float) -> None:
-        """Record a sample once per interval of STEP_S seconds. Call it several times as often. `now` is Unix time."""
+        """Record one sample per interval of STEP_S seconds. Call it several times per interval. `now` is Unix time."""
         step = int(now) // STEP_S
         if step == self._step:
             return
         counts = self._read_counts()
         seconds = now - self._started_at
         write_ms, fsync_ms = self._writes.take_p99_ms(), self._syncs.take_p99_ms()
-        if self._step and 0 < seconds < 2 * STEP_S:  # Skip the sample after a start or a clock change.
+        if self._step and 0 < seconds < 2 * STEP_S:  # Rates would be wrong after a start or a clock change.
             writes, reads = (
                 round((count - before) / seconds, 1) for count, before in zip(counts, self._counts, strict=True)
             )
@@ -124,7 +124,7 @@ class RevisionTimes:
             self._times, self._revisions = [row[0] for row in kept], [row[1] for row in kept]
 
     def rows(self) -> list[tuple[Revision, float]]:
-        """An evenly thinned list of (revision, time), to send to another member."""
+        """Evenly spaced samples of the recorded (revision, time) pairs, to send to another member."""
         step = 1 + len(self._times) // TIMES_SENT_MAX
         return list(zip(self._revisions[::step], self._times[::step], strict=True))
 

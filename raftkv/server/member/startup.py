@@ -68,8 +68,8 @@ def open_state(
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
         raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
-    # `damage.remains` above has already asked `loses_nothing`, with the store's applied index. Pass the same index here
-    # (not the start index of the repaired log), so that the two results agree.
+    # Judge the loss of entries by the store's applied index, not by the start index of the repaired log.
+    # `damage.remains` above used the applied index for the same check, and the two results must agree.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)
     if recovered.damage is not None and is_alone and may_lose_entries:
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)

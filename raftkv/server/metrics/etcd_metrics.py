@@ -20,7 +20,7 @@ ETCD_NAMES: Final = {
     "raftkv_is_leader": "etcd_server_is_leader",
     "raftkv_is_learner": "etcd_server_is_learner",
     "raftkv_leader_changes": "etcd_server_leader_changes_seen",
-    "raftkv_commit_index": "etcd_server_proposals_committed_total",  # gauges in etcd, too, although they end in _total
+    "raftkv_commit_index": "etcd_server_proposals_committed_total",  # etcd exports this as a gauge, despite _total.
     "raftkv_applied_index": "etcd_server_proposals_applied_total",
     "raftkv_proposals_pending": "etcd_server_proposals_pending",
     "raftkv_proposals_failed": "etcd_server_proposals_failed",
@@ -60,7 +60,7 @@ def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, cal
     gauge("etcd_cluster_version", "Always 1; the label holds the version", version, "cluster_version")
     active = {(own_id, f"{peer:x}"): peers[peer].connected for peer in sorted(peers)}
     gauge("etcd_network_active_peers", "1 while connected", active, "Local", "Remote")
-    known = dict.fromkeys(sorted([*active, (own_id, own_id)]), 1)  # as in etcd, the member itself is one of them
+    known = dict.fromkeys(sorted([*active, (own_id, own_id)]), 1)  # As in etcd, a member counts itself as a known peer.
     gauge("etcd_network_known_peers", "1 for each member", known, "Local", "Remote")
     gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot is being installed", storage.is_replacing)
     gauge("etcd_disk_defrag_inflight", "1 during a defragmentation", member.defragmentation.is_running)

@@ -1,4 +1,4 @@
-"""Collects the metrics of one scrape in the classes of Prometheus's library."""
+"""Collects the metrics of one scrape as objects of the Prometheus client library."""
 
 from typing import Any, Mapping
 

@@ -125,12 +125,12 @@ class QueueGauges:
         self._celery = _CeleryReading(api)
 
     def stop(self) -> None:
-        """Stop reading and drop the figures, because this member is not the leader any more or shuts down."""
+        """Stop measuring the queues and drop the results, because this member no longer leads or is shutting down."""
         self._jobs.stop()
         self._celery.stop()
 
     def add_to(self, scrape: Scrape, *, shows_names: bool) -> None:
-        """Add the last figures, and start the next readings if they are due."""
+        """Add the latest queue measurements to the scrape, and start new measurements if they are due."""
         if self.is_leading():
             self._jobs.start_if_due()
             self._celery.start_if_due()

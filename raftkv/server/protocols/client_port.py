@@ -42,7 +42,7 @@ TLS_HANDSHAKE: Final = b"\x16\x03"
 # the HTTP handler, which refuses the request.
 HTTP_HEAD_BYTES_MAX: Final = 64 * 1024
 BACKLOG: Final = 1024
-HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
+HANDSHAKES_MAX: Final = 512  # At most this many TLS handshakes run at the same time.
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
 # At shutdown, tasks get this many iterations of the event loop to write their last responses.
@@ -117,7 +117,7 @@ class ClientPort:
                 on_refused=self.note_unrecognized,
             )
         self._transports: set[asyncio.Transport] = set()
-        self._surplus: set[asyncio.Transport] = set()  # connections above the limit
+        self._surplus: set[asyncio.Transport] = set()  # Connections accepted beyond client_connections_max.
         self._accepting: set[asyncio.Task[Any]] = set()
         self._sweep_at = _SWEEP_MIN
 
@@ -203,7 +203,7 @@ class ClientPort:
         return True
 
     def admit_surplus(self, transport: asyncio.Transport) -> bool:
-        """Keep a connection beyond the limit until its first bytes arrive. Returns False if too many are kept."""
+        """Keep a connection over the connection limit open until its first bytes arrive; False if too many are kept."""
         if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
             self._surplus = {one for one in self._surplus if not one.is_closing()}
         if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
@@ -212,7 +212,7 @@ class ClientPort:
         return True
 
     def refusal(self) -> Overloaded:
-        """The error for clients that are refused."""
+        """The error for a client that is refused because of the connection limit or a memory shortage."""
         return self.shortage() or Overloaded(
             f"this member has {len(self._transports)} client connections, "
             "as many as client_connections_max and its open files allow: use another member"
@@ -246,14 +246,14 @@ class ClientPort:
 
 
 class ProtocolDetector(asyncio.Protocol):
-    """A new connection, until its first bytes tell the protocol."""
+    """Handles a new connection until its first bytes show which protocol the client speaks."""
 
     def __init__(self, port: ClientPort) -> None:
         self._port = port
         self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
         self._seen = b""
-        self._is_surplus = False  # The connection is beyond the limit, and may only make a health check.
+        self._is_surplus = False  # True if the connection exceeds the connection limit: it gets only health checks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # This is a cast and not an isinstance check, because uvloop's transports do not derive from asyncio.Transport.
@@ -277,13 +277,14 @@ class ProtocolDetector(asyncio.Protocol):
         if not self._port.budget.add(len(data)) and protocol and len(self._seen) >= SMALL_BYTES:
             self._hand_over(refuse(protocol, self._port.budget.refusal()))
             return
-        # None means an unknown protocol. With "" or an incomplete HTTP head, the detector waits for more bytes.
+        # `protocol` is None if it is unknown, and "" if more bytes are needed to tell. The detector also waits for more
+        # bytes while HTTP headers are incomplete.
         if protocol is None:
             is_tls = self._seen.startswith(TLS_HANDSHAKE)
             self._refuse("it starts TLS, but this port has no certificate" if is_tls else "unknown protocol")
         elif protocol and not (protocol == HTTP1 and self._head_is_incomplete()):
-            # Health checks are served even beyond the limit. Otherwise a flood of clients would fail the liveness
-            # probe, and this member would be restarted.
+            # Health checks are served even beyond the connection limit. Otherwise a flood of clients would fail the
+            # liveness probe, and this member would be restarted.
             is_served = not self._is_surplus or (protocol == HTTP1 and _is_health_check(self._seen))
             self._hand_over(self._port.factories[protocol]() if is_served else refuse(protocol, self._port.refusal()))
 
@@ -353,7 +354,7 @@ class Refusal(asyncio.Protocol):
 
 
 def refuse(protocol: str, error: RaftKVError) -> Refusal:
-    """Refuses a connection of this protocol with an error."""
+    """Build the handler that refuses a connection by sending `error` in the connection's own protocol."""
     if protocol == NATIVE:
         return Refusal(new_packer().pack((0, failure(error))))  # Request id 0 marks an error of the whole connection.
     if protocol == HTTP2:

@@ -54,12 +54,12 @@ class AnswerBudget:
     """
 
     def __init__(self, bytes_max: int = GIB) -> None:
-        # This returns an error while the whole member is short of memory, and otherwise None.
+        # This callback returns an error while the whole member is short of memory, and otherwise None.
         self.shortage: Callable[[], Overloaded | None] = lambda: None
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
-        # For each connection, this stores (unread bytes, time) as of the client's last progress, that is, when it had
-        # read another READ_BYTES_MIN. The size of each later answer is added to the unread bytes.
+        # This maps each connection to (unread bytes, time), to detect clients that have stalled. The pair is reset each
+        # time the client has read another READ_BYTES_MIN. Each new answer adds its size to the unread bytes.
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()
         self._held_bytes = 0  # The unread bytes at the last `_count`, plus the answers added since.
         self._next_count_s = 0.0
@@ -70,7 +70,7 @@ class AnswerBudget:
         """Count a large answer against the budget until the holder's client has read it."""
         self._held_bytes += size_bytes
         unread_bytes, since_s = self._holders.get(holder, (0, 0.0))
-        # The client has read all earlier answers, so its stall timer is reset.
+        # If the client has read all earlier answers, its stall timer starts again.
         if not unread_bytes or holder.unread_bytes <= size_bytes:
             unread_bytes, since_s = 0, asyncio.get_running_loop().time()
         self._holders[holder] = unread_bytes + size_bytes, since_s

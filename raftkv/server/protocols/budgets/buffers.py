@@ -10,13 +10,13 @@ SMALL_BYTES: Final = 16 * KIB
 
 
 class BufferingConnection:
-    """A connection whose requests a BufferBudget counts."""
+    """A connection that buffers incomplete requests. Their bytes count against a BufferBudget."""
 
     __slots__ = ()
 
     @property
     def unfinished_bytes(self) -> int:
-        """The buffered bytes of requests whose rest the client has not sent yet."""
+        """The buffered bytes of requests that the client has sent only in part."""
         raise NotImplementedError
 
     def end_unfinished(self, error: Overloaded) -> None:

@@ -36,7 +36,7 @@ _MAPS: Final = {0xDE: 2, 0xDF: 4}
 
 
 def request_items_max(limits: Limits) -> int:
-    """An upper bound for the number of items in a valid request."""
+    """An upper bound for the number of items (fields and list elements) in a valid request."""
     return max(_ITEMS_MIN, 2 * limits.keep_alive_leases_max, 2 * limits.wait_keys_max, 64 * limits.txn_operations_max)
 
 
@@ -115,7 +115,7 @@ class RequestPart:
 
 
 def end_of_requests(data: bytes | bytearray, count: int, limits: Limits) -> int:
-    """Where the first `count` requests in `data` end. All of them are complete."""
+    """The offset in `data` at which the first `count` requests end. Those requests must be complete."""
     position = 0
     for _ in range(count):
         part = RequestPart(limits)

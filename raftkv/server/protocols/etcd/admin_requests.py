@@ -19,7 +19,7 @@ RETRY_INTERVAL_S: Final = 0.1
 
 
 async def admin_request(server: EtcdServer, command: Command, caller: Caller, *, is_long: bool = False) -> Answer:
-    """Have this member carry out a request of server/api/admin.py. Raises RaftKVError.
+    """Have this member carry out an admin request (see server/api/admin.py). Raises RaftKVError.
 
     With `is_long`, the request has no timeout and runs until the call is cancelled.
     """

@@ -19,7 +19,7 @@ from raftkv.wire.protocol import MEMBERS
 
 INVALID_URLS: Final = Status(INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
 TOO_MANY_LEARNERS: Final = Status(FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
-LEARNERS_MAX: Final = 1  # etcd's default
+LEARNERS_MAX: Final = 1  # This is etcd's default limit on the number of learners.
 _SCHEMES: Final = ("http", "https")
 _PORT_MAX: Final = 65_535
 
@@ -102,7 +102,7 @@ async def member_remove(
 async def member_update(
     server: EtcdServer, call: RpcCall, request: rpc.MemberUpdateRequest
 ) -> rpc.MemberUpdateResponse:
-    """Change the peer address of a member. If that member is running, the address that it announces wins."""
+    """Change the peer address of a member. The address that a running member announces to its peers overrides it."""
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
     # `_change` expects the error type with which a retry fails if an earlier attempt succeeded. An address change is
     # idempotent and has no such error, so `Internal` is only a placeholder.
@@ -132,7 +132,7 @@ async def member_list(server: EtcdServer, call: RpcCall, request: rpc.MemberList
 
 
 def _address(peer_urls: Any) -> str:
-    """The address in a request. Raises RpcError if it is not one valid peer URL."""
+    """HOST:PORT from a request's peer URLs. Raises RpcError unless there is exactly one URL, and it is valid."""
     address = peer_address(peer_urls)
     if address is None:
         raise RpcError(*INVALID_URLS)

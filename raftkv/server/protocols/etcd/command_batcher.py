@@ -36,7 +36,7 @@ from raftkv.wire.validate import is_plain_put, plain_value_bytes_max
 
 
 class ResponseWriter(Protocol):
-    """Receives the responses of a batcher. `tag` is the writer's own id of a call."""
+    """Receives the responses of a batcher. `tag` is the id under which the call was submitted."""
 
     @property
     def takes_answers(self) -> bool:
@@ -60,13 +60,13 @@ class ResponseWriter(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Pending:
-    """A submitted call."""
+    """A call that was submitted to the batcher and has no response yet."""
 
     method: Method
     request: Any
     deadline_ms: Milliseconds
     caller: Caller
-    long_range: LongRange | None = None  # the pages received so far
+    long_range: LongRange | None = None  # The pages of a long range response that were read so far.
     # A member builds only one range response of several pages at a time. The call holds this lock while it does so.
     turn: ListTurn | None = None
 
@@ -82,7 +82,7 @@ class CommandBatcher:
         in_bytes: bool = False,
         encode_part: EncodePart = protobuf_part,
     ) -> None:
-        """`in_bytes` says that the writer accepts encoded responses, which are faster for the most frequent methods."""
+        """With `in_bytes`, `responses` also accepts encoded protobuf, which is faster for the most frequent methods."""
         self._server = server
         self._in_bytes = in_bytes
         self._encode_part = encode_part
@@ -96,7 +96,7 @@ class CommandBatcher:
         # This maps the `id()` of each audited command in flight to the callback that audits its answer.
         self._audited: dict[int, audit.OnAnswer] = {}
         self._caller = ANONYMOUS
-        self.host = ""  # The client's host. Call `flush` before changing it.
+        self.host = ""  # Submitted writes are counted under this client host. Call `flush` before changing it.
         self._writes = Group()
         self._lease_requests = Group()
         self._reads = Group()
@@ -198,7 +198,7 @@ class CommandBatcher:
         group.sink = self
         self._service.submit(group)
 
-    # ResponseSink of replica/groups.py.
+    # The replica delivers answers through these methods (the ResponseSink interface in replica/groups.py).
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """Write the responses to a batch of commands. A batch that failed for lack of a leader is retried later."""
@@ -261,7 +261,7 @@ class CommandBatcher:
         if self._responses is not None:
             self._responses.on_failure(tag, status)
 
-    # Long ranges.
+    # Range responses that are too long to read or encode in one step.
 
     def _start_page(self, tag: int, call: _Pending, command: Command, answer: Answer) -> bool:
         """Encode one page of a range in later iterations of the event loop, then read the next page.

@@ -32,7 +32,7 @@ def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall],
     """
 
     async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
-        # The generator releases its resources when the call ends.
+        # `aclosing` closes the generator when the call ends, so that the generator releases its resources.
         async with aclosing(stream(server, call, request)) as messages:
             async for message in messages:
                 call.reply(message)
@@ -44,7 +44,7 @@ def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall],
 
 
 class _Task:
-    """The RpcHandler: starts the coroutine when the request arrives."""
+    """The RpcHandler of a procedure written as a coroutine. It starts the coroutine when the request arrives."""
 
     def __init__(
         self,

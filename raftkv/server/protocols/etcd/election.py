@@ -46,7 +46,7 @@ async def campaign(server: EtcdServer, call: RpcCall, request: pb.CampaignReques
 
 @with_recipe_status
 async def proclaim(server: EtcdServer, call: RpcCall, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
-    """Change the value of the elected leader."""
+    """Change the value that the election's winner publishes."""
     leader = _leader_of(request)
     lease = await lease_or_new(server, call.caller, leader.lease)
     command = recipes.proclaim_command(leader.key, leader.rev, request.value, lease)

@@ -21,7 +21,7 @@ Reply: TypeAlias = Message | bytes  # a response message, or its protobuf encodi
 
 
 class RpcCall(Protocol):
-    """One call of a client, for its RpcHandler."""
+    """A client's call as its RpcHandler sees it: who is calling, and how to send responses."""
 
     @property
     def metadata(self) -> Mapping[str, str]:
@@ -64,19 +64,19 @@ class RpcHandler(Protocol):
         ...
 
     def on_writable(self) -> None:
-        """`takes_messages` is true again."""
+        """The client reads its responses again (`RpcCall.takes_messages` is true), so the handler may send more."""
         ...
 
     def on_abort(self) -> None:
-        """The call is over without `end`: cancelled, past its deadline, or the connection is lost.
+        """The call was cancelled, passed its deadline or lost its connection before the handler called `end`.
 
-        Called once; release everything.
+        This is called once. The handler must release all its resources.
         """
         ...
 
 
 class RpcError(Exception):
-    """Ends a call with a status that has no RaftKVError."""
+    """Raise this to end a call with a gRPC status for which no RaftKVError exists."""
 
     def __init__(self, number: int, text: str) -> None:
         super().__init__(text)

@@ -26,7 +26,7 @@ async def check(server: EtcdServer, call: RpcCall, request: pb.HealthCheckReques
 async def watch(
     server: EtcdServer, call: RpcCall, request: pb.HealthCheckRequest
 ) -> AsyncGenerator[pb.HealthCheckResponse, None]:
-    """The result of Check, and again whenever it changes."""
+    """Stream the health status: first the current one, then each change."""
     if request.service == THE_WHOLE_SERVER:
         yield _response(server)
         if not server.api.view.closing.is_set():
@@ -34,7 +34,7 @@ async def watch(
             yield _response(server)
     else:
         yield pb.HealthCheckResponse(status=_Status.SERVICE_UNKNOWN)
-    await asyncio.Event().wait()  # the status does not change again
+    await asyncio.Event().wait()  # The status cannot change again, so wait until the call is cancelled.
 
 
 def _response(server: EtcdServer) -> pb.HealthCheckResponse:

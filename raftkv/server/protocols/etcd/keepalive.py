@@ -34,7 +34,7 @@ class KeepAliveServer(Protocol):
 
 
 class KeepAliveStream:
-    """The RpcHandler of one call."""
+    """Handles one LeaseKeepAlive stream (it implements RpcHandler)."""
 
     def __init__(self, server: KeepAliveServer, call: RpcCall) -> None:
         self._server = server
@@ -105,7 +105,7 @@ class _Request:
 
 
 class KeepAliveBatcher:
-    """The keep-alives of one member, grouped by user."""
+    """Combines the lease keep-alives that this member receives into batches for the leader, separately per user."""
 
     def __init__(self, api: LocalApi) -> None:
         self._api = api

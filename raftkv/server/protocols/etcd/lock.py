@@ -36,7 +36,7 @@ def recipe_status(error: RaftKVError) -> Status:
 
     The code is Unknown, as in etcd, whose lock and election services pass on the errors of an internal client.
 
-    The exception is a member that stops. That is Unavailable, like a lost connection, so the client may wait elsewhere.
+    Only a shutdown of this member gives Unavailable, like a lost connection, so the client may retry at another member.
     """
     status = status_of(error)
     return status if isinstance(error, ShuttingDown) else Status(UNKNOWN, status.text)
@@ -58,7 +58,7 @@ def with_recipe_status(
 
 @with_recipe_status
 async def lock(server: EtcdServer, call: RpcCall, request: pb.LockRequest) -> pb.LockResponse:
-    """Responds when the lock is held. If the call is cancelled before, its queue entry is deleted."""
+    """Wait until the caller holds the lock. If the call is cancelled first, the caller leaves the lock's queue."""
     lease = await lease_or_new(server, call.caller, request.lease)
     entry = await enter(server, call.caller, request.name, lease, b"")
     revision = await wait_until_first(server, call.caller, request.name, entry, recipes.SESSION_EXPIRED)
@@ -67,13 +67,13 @@ async def lock(server: EtcdServer, call: RpcCall, request: pb.LockRequest) -> pb
 
 @with_recipe_status
 async def unlock(server: EtcdServer, call: RpcCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
-    """Succeeds also if the key does not exist."""
+    """Release the lock by deleting its key. This succeeds even if the key does not exist."""
     answer = await retry_until_known(server, builders.delete(request.key), call.caller)
     return pb.UnlockResponse(header=server.header(answer[1]))
 
 
 async def lease_or_new(server: EtcdServer, caller: Caller, lease: int) -> int:
-    """The lease of the request; if it has none, a new one that is never renewed."""
+    """Return `lease`. If it is 0, grant and return a new lease, which is never renewed."""
     if lease:
         return lease
     granted: int = (await server.api.execute(recipes.grant_command(), caller))[2]
@@ -156,7 +156,7 @@ async def _wait_for_end(
 
 
 async def _check_held(server: EtcdServer, caller: Caller, entry: QueueEntry, lost: Status) -> Revision:
-    """Check that the lease has not expired during the wait. Returns the store's revision."""
+    """Check that the caller's queue entry still exists, as its lease may have expired. Returns the store's revision."""
     answer = await retry_until_known(server, recipes.own_command(entry.key), caller)
     own = recipes.first_of(answer)
     if own is None or own[1] != entry.revision:

@@ -34,7 +34,7 @@ _VERSION: Final = re.compile(
 
 
 def status_response(status: MemberStatus, ids: HeaderIds) -> rpc.StatusResponse:
-    """`errors` lists etcd's errors first, then those that only raftkv has."""
+    """Build the Status response. Its `errors` field lists etcd's errors first, then those that only raftkv has."""
     errors = [] if status.leader else ["etcdserver: no leader"]
     errors += [alarm_text(number, kind) for number, kind in status.alarms]
     return rpc.StatusResponse(
@@ -71,7 +71,7 @@ def downgrade_refusal(version: str) -> Status | None:
 
 
 def downgrade_target(version: str) -> str:
-    """The target as it is stored and shown: with patch version 0."""
+    """A downgrade's target version as it is stored and shown, with the patch number set to 0."""
     return ".".join((*version.split(".")[:2], "0"))
 
 
@@ -79,11 +79,11 @@ _READ_EVERYTHING: Final = [BACKUP_OPEN]  # a hash covers all data, so it needs t
 # A hash of 0 is reported as this value, because the JSON gateway omits fields that are 0. etcd does not report 0 for an
 # empty store either.
 HASH_OF_NOTHING: Final = 1
-PIECE_BYTES: Final = 256 * 1024  # hashing this much takes well below a millisecond
+PIECE_BYTES: Final = 256 * 1024  # A backup is streamed in pieces of this size. Hashing one takes far less than 1 ms.
 
 
 async def status(server: EtcdServer, call: RpcCall, request: rpc.StatusRequest) -> rpc.StatusResponse:
-    """The status that this member knows, also without a leader."""
+    """Report this member's own view of its status. This works even without a leader."""
     authorize(server, [STATUS], call.caller)
     return status_response(server.api.view.facts(), server.header_ids())
 
@@ -109,7 +109,7 @@ async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) ->
 
 
 async def downgrade(server: EtcdServer, call: RpcCall, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
-    """Record the target version. Nothing else happens, because there is no older raftkv to go back to."""
+    """Record the target version of a downgrade. Nothing else happens, because no older raftkv exists."""
     action = request.action
     authorize_audited(server, [DOWNGRADE, 0, request.version], call.caller)
     if action == rpc.DowngradeRequest.CANCEL:

@@ -22,10 +22,10 @@ PART_BYTES: Final = 1024 * 1024
 async def range_stream(
     server: EtcdServer, call: RpcCall, request: rpc.RangeRequest
 ) -> AsyncGenerator[rpc.RangeStreamResponse, None]:
-    """All pages are read at the revision of the first one."""
+    """Stream a range in several responses. The range is read in pages, all at the revision of the first page."""
     check_command(range_command(request), server.api.limits)
-    # As in Range, a sort target other than the key implies ascending order by that target. So such a target is a custom
-    # order even if `sort_order` is NONE.
+    # Only ascending order by key is supported. Any other sort target is refused even if `sort_order` is NONE, because
+    # etcd's Range treats NONE as ascending order by that target.
     if request.sort_target != rpc.RangeRequest.KEY or request.sort_order == rpc.RangeRequest.DESCEND:
         raise RpcError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if (
@@ -35,7 +35,7 @@ async def range_stream(
         or request.max_create_revision
     ):
         raise RpcError(UNIMPLEMENTED, "RangeStream does not support revision filters")
-    request.sort_order = rpc.RangeRequest.NONE  # keys ascend in any case
+    request.sort_order = rpc.RangeRequest.NONE  # Keys are returned in ascending order even without a sort.
     command = range_command(request)
     answer = await server.api.execute(command, call.caller, call.timeout_ms)
     revision, count = answer[1], answer[4]

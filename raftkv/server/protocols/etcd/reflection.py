@@ -13,7 +13,7 @@ WAITING_MAX: Final = 64  # At most this many requests are queued while the clien
 
 
 class Reflection:
-    """The RpcHandler of one stream: one response per request."""
+    """Handles one stream of gRPC server reflection (it implements RpcHandler). Each request gets one response."""
 
     def __init__(self, module: ModuleType, server: EtcdServer, call: RpcCall) -> None:
         self._module = module

@@ -8,7 +8,7 @@ counts as CANCELED or DEADLINE_EXCEEDED.
 from dataclasses import dataclass, field
 from typing import Final, Mapping
 
-STATUSES: Final = 17  # gRPC's statuses, 0 to 16
+STATUSES: Final = 17  # gRPC has this many status codes, 0 to 16.
 # At most this many client versions get a counter of their own, because clients can send any version string. All further
 # versions share one counter.
 CLIENT_VERSIONS_MAX: Final = 32
@@ -22,9 +22,9 @@ class MethodCounts:
     """Counters of one method since the start of the process."""
 
     started: int = 0
-    received: int = 0  # messages of clients
-    sent: int = 0  # messages to clients
-    handled: list[int] = field(default_factory=lambda: [0] * STATUSES)  # ended calls by gRPC status
+    received: int = 0  # The number of messages received from clients.
+    sent: int = 0  # The number of messages sent to clients.
+    handled: list[int] = field(default_factory=lambda: [0] * STATUSES)  # Counts of finished calls, by gRPC status.
 
 
 class CallCounts:

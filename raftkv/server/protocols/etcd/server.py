@@ -39,13 +39,13 @@ class EtcdServer:
     ) -> None:
         self.api = api
         self.answer_budget = answer_budget or AnswerBudget()
-        self.calls = calls or CallCounts({})  # the protocol handlers count here
+        self.calls = calls or CallCounts({})  # gRPC and the JSON gateway count their calls in this object.
         self.background_tasks: set[asyncio.Task[Any]] = set()  # tasks that no call waits for
         self._limiter = LogLimiter()
         self.keepalives = KeepAliveBatcher(api)
 
     def header_ids(self) -> HeaderIds:
-        """The ids in the header of every response."""
+        """The cluster id, member id and Raft term for the header of every response."""
         return HeaderIds(*self.api.view.header_ids)
 
     def header(self, revision: Revision | None = None) -> ResponseHeader:

@@ -35,7 +35,7 @@ class Gateway:
     """Serves the JSON calls of all HTTP connections of one member. It is the ResponseWriter of its batcher."""
 
     def __init__(self, server: EtcdServer, table: Mapping[str, Method | Procedure]) -> None:
-        """`table` has the methods by their path after /v3."""
+        """`table` maps each URL path, without the prefix /v3, to its method."""
         self.server = server
         self._table = table
         self._batcher = CommandBatcher(server, self, encode_part=range_part)
@@ -48,7 +48,7 @@ class Gateway:
         return request.path.startswith(GATEWAY_PREFIXES)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer a request whose path `serves` accepted."""
+        """Answer an HTTP request. Call it only if `serves(request)` is true."""
         procedure = self._table.get(request.path[request.path.index("/", 1) :])
         if procedure is None:
             return http.plain_response(404, "Not Found")
@@ -117,7 +117,7 @@ class Gateway:
         except (RpcError, RaftKVError) as error:
             return status_of_exception(error)
 
-    # Commands: the ResponseWriter of the batcher.
+    # Calls that translate to one command. The batcher returns their responses through the ResponseWriter methods here.
 
     async def _command(
         self, method: Method, message: Message, caller: Caller, timeout_ms: Milliseconds, host: str

@@ -27,7 +27,7 @@ JSON_HEADERS: Final = {"Content-Type": "application/json", "Grpc-Metadata-Conten
 NOT_STARTED: Final = (BadJson, RpcError, RaftKVError, TimeoutError)  # These errors keep a call from starting.
 _METADATA_PREFIX: Final = "grpc-metadata-"
 
-# HTTP status by gRPC status; 500 for all others.
+# This maps gRPC status codes to HTTP status codes. Any other gRPC code becomes 500.
 _HTTP: Final = {
     0: 200,
     1: 408,
@@ -106,7 +106,7 @@ def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def timeout_of(headers: Mapping[str, str]) -> Milliseconds:
-    """The header Grpc-Timeout; 0 if there is none. Raises RpcError."""
+    """The timeout in the Grpc-Timeout header; 0 if the header is missing. Raises RpcError."""
     text = headers.get("Grpc-Timeout")
     if text is None:
         return 0
@@ -117,7 +117,7 @@ def timeout_of(headers: Mapping[str, str]) -> Milliseconds:
 
 
 def body_bytes_max(limits: Limits) -> int:
-    """Largest request message in JSON, where base64 turns three bytes into four."""
+    """The size limit of a JSON request. It is above the protobuf limit, because base64 turns three bytes into four."""
     return 2 * message_bytes_max(limits)
 
 
@@ -140,7 +140,7 @@ async def authenticate_call(
 
 
 def decode(body: bytes, request_type: type[Message], limits: Limits) -> Message:
-    """One request message. Raises BadJson or RaftKVError."""
+    """Decode one request message from JSON. Raises BadJson or RaftKVError."""
     check_json_items(body, request_type, limits)
     message = request_type()
     read_message(body, message)

@@ -14,7 +14,7 @@ PIECE_BYTES: Final = 256 * KIB
 
 
 class LargeBody(Payload, AnswerHolder):
-    """Sends its parts as one body, and frees each part after it was written."""
+    """An HTTP response body that consists of several byte strings. Each is freed once it has been written."""
 
     def __init__(self, parts: Sequence[bytes], request: web.BaseRequest, budget: AnswerBudget) -> None:
         super().__init__(None, content_type="application/json")

@@ -59,7 +59,7 @@ class StreamCall:
         self.has_ended = False
         self.handler: RpcHandler = procedure.open(server, self)
 
-    # RpcCall.
+    # The RpcCall interface (handlers.py), which the procedure's handler uses.
 
     @property
     def takes_messages(self) -> bool:
@@ -100,7 +100,7 @@ class StreamCall:
             self.handler.on_half_close()
 
     def abort(self, status: Status = CALL_CANCELED) -> None:
-        """The client closed the connection, or its deadline passed. Does nothing after the end of the call."""
+        """End the call because the client disconnected or its deadline passed. Does nothing if the call has ended."""
         if not self.has_ended:
             self.handler.on_abort()
             self.end(status)
@@ -114,7 +114,7 @@ class StreamCall:
         return lines
 
     def on_sent(self) -> None:
-        """The responses that `wait` returned were sent."""
+        """Record that the responses returned by `wait` have been sent to the client."""
         was_writable = self.takes_messages
         self._queued_bytes = sum(map(len, self._lines))
         if not was_writable and self.takes_messages and not self.has_ended:
@@ -181,7 +181,7 @@ async def _start_response(request: web.BaseRequest, *, is_empty: bool = False) -
 
 
 async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure, bytes_max: int) -> None:
-    """Hand over the client's messages as they arrive."""
+    """Read the client's messages from the request body, and pass each to `call` as it arrives."""
     stream, count = MessageStream(bytes_max), 0
     try:
         await http.expect_body(request)
@@ -204,7 +204,7 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
         call.abort(http.refusal_status(error))
         return
     except ConnectionError:
-        return  # aiohttp cancels the handler as well
+        return  # The client is gone. aiohttp also cancels the request's handler, which ends the call.
     call.half_close()
 
 

@@ -74,7 +74,8 @@ CLOSE_TIMEOUT_S: Final = 1.0
 # A gRPC connection may process requests for this many time slices (budgets/turns.py) before it yields to the event
 # loop. gRPC calls take longer than requests of raftkv's native protocol, and gain more from being batched.
 SLICES: Final = 4
-# A read of at least this size counts against the time slice that all connections share (budgets/turns.py).
+# The time spent on a socket read of at least this size counts against the time slice that all connections share
+# (budgets/turns.py).
 LARGE_READ_BYTES: Final = 32 * 1024
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
@@ -88,7 +89,7 @@ _PING: Final = frames.frame(frames.PING, 0, 0, b"raftkv\0\0")
 
 
 class RoutedRequest:
-    """What a header block asks for. The header decoder caches it, so all equal header blocks share one object."""
+    """A request's parsed HTTP/2 headers and the gRPC method that they name. Equal headers share one cached object."""
 
     __slots__ = (
         "client_version",
@@ -114,7 +115,7 @@ class RoutedRequest:
         self.failure = failure
         self.is_stream = procedure is not None and is_stream(procedure)
         self.client_version = head.metadata.get("client-api-version")
-        self.needs_caller = not head.path.startswith("/grpc.health.")  # probes are answered at any time
+        self.needs_caller = not head.path.startswith("/grpc.health.")  # Health checks skip authentication.
         self.wants_leader = requires_leader(head.metadata)
 
 
@@ -135,7 +136,7 @@ class PendingAuthCall:
 
 @dataclass(slots=True, eq=False)
 class CommandCall:
-    """A call that is one command. It is submitted when its message is complete and its caller is authenticated."""
+    """A call that translates to one raftkv command. It is submitted once it is fully received and authenticated."""
 
     method: Method
     counts: MethodCounts
@@ -189,7 +190,7 @@ class ProcedureCall:
     def waiting_bytes(self) -> int:
         return self.reader.waiting_bytes
 
-    # From the client.
+    # The connection reports the client's messages and other stream events through these methods.
 
     def on_messages(self, messages: list[bytes]) -> None:
         for data in messages:
@@ -249,7 +250,7 @@ class ProcedureCall:
             self._deadline.cancel()
             self._deadline = None
 
-    # RpcCall.
+    # The RpcCall interface (handlers.py), which the procedure's handler uses.
 
     @property
     def takes_messages(self) -> bool:
@@ -287,7 +288,7 @@ class ProcedureCall:
 
 
 def undecoded_status(error: Exception, procedure: Method | Procedure) -> Status:
-    """The status for a message that has too many items or cannot be decoded. The latter gets grpc-go's text."""
+    """The status for a message that has too many fields or is malformed. A malformed one gets grpc-go's error text."""
     if isinstance(error, RaftKVError):
         return status_of(error)
     what = "failed to unmarshal the received message" if is_stream(procedure) else "error unmarshalling request:"
@@ -323,9 +324,10 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         )
         self._inflate_budget = grpc_server.inflate_budget
         self._turns = grpc_server.turns
-        # After this time, the remaining HTTP/2 frames wait for a later iteration of the event loop.
+        # The time at which this connection's time slice ends. HTTP/2 frames that are still unprocessed then wait for a
+        # later iteration of the event loop.
         self._slice_ends_s = 0.0
-        self._has_turn = False  # A call of `_continue` is scheduled.
+        self._has_turn = False  # True while `_continue` is scheduled to process deferred HTTP/2 frames.
         self._waiting_bytes = 0  # The bytes of unprocessed HTTP/2 frames that are charged to `_buffer_budget`.
         self.http2: Connection[RoutedRequest] = Connection(
             self,
@@ -336,7 +338,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._sender = self.http2.sender
         self._certificate_name = ""  # The name in the client's certificate; "" if it has none.
         self._address = ""
-        self._caller = ANONYMOUS  # The caller of the last call, with the client's address. It is kept for reuse.
+        self._caller = ANONYMOUS  # The last call's user and client address, cached for the next call.
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
         self._is_receiving = False  # While this is true, output is left to the write at the end of `_receive`.
@@ -347,7 +349,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._keepalive: KeepaliveMonitor | None = None
         self._close_timer: asyncio.TimerHandle | None = None
 
-    # asyncio.Protocol.
+    # The callbacks of asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass asyncio.Transport
@@ -420,7 +422,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self.http2.has_failed:
             self._close()
         self._update_reading()
-        # Only deferred and large reads count against the shared time slice.
+        # All connections share one time slice per event loop iteration. Only the time spent on deferred frames and on
+        # large socket reads is charged to it.
         if data is None or len(data) >= LARGE_READ_BYTES:
             self._turns.use(began_s)
 
@@ -516,7 +519,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             )
         )
 
-    # Requests: Listener of raftkv/wire/http2.
+    # Incoming requests. The HTTP/2 layer reports them through its Listener interface (raftkv/wire/http2).
 
     def _route(self, fields: list[Field]) -> RoutedRequest:
         head = read_head(fields)
@@ -527,8 +530,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         return RoutedRequest(head, procedure, self._counts.of(head.path) if procedure else None, failure)
 
     def on_request(self, stream: Stream, routed: RoutedRequest) -> None:
-        # The time slice is used up. This request still starts, and the following frames wait for a later iteration of
-        # the event loop.
+        # If this connection has used up its time slice, this request still starts, but the following frames wait for a
+        # later iteration of the event loop.
         if perf_counter() > self._slice_ends_s:
             self.http2.suspend()
         procedure, counts = routed.procedure, routed.counts
@@ -561,7 +564,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             on_authenticated(ANONYMOUS)
 
     def _refusal(self, routed: RoutedRequest) -> Status | None:
-        """The status of a call that is not even started; None if it may start."""
+        """The status with which a call is refused before it starts; None if it may start."""
         if routed.failure is not None:
             return Status(*routed.failure)
         if self._batcher.in_flight > 2 * self._limits.connection_in_flight_requests_max:
@@ -616,9 +619,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def on_data(self, stream: Stream, data: bytes) -> None:
         call = stream.context
-        # The data is handled by the state of its call. A single-command call collects its one message. A call with a
-        # running handler passes on each message. A call that still waits for authentication before its handler can
-        # start only buffers the bytes. A refused call drops them.
+        # What happens to the data depends on the call. A call that translates to one command collects its one message.
+        # A call with a running handler passes on each message. A call that waits for authentication before its handler
+        # starts only buffers the bytes. A refused call drops them.
         if type(call) is CommandCall:
             self._receive_command(stream, call, data)
         elif type(call) is ProcedureCall:
@@ -750,7 +753,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if type(call) is CommandCall:
             call.held_bytes = 0
 
-    # Responses: ResponseWriter of the batcher.
+    # Outgoing responses. The CommandBatcher delivers them through its ResponseWriter interface.
 
     def on_response(self, tag: int, response: Reply) -> None:
         stream = self.http2.streams.get(tag)
@@ -780,7 +783,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._send_part(stream)
 
     def _send_part(self, stream: Stream) -> None:
-        """Send the next part of a long answer once the client has taken the one before: see `on_writable`."""
+        """Send the next part of a long answer once the previous part has left the send queue (see `on_writable`)."""
         parts = self._long_answers.get(stream.id)
         if parts is None or stream.queued_bytes or not self._transport_takes:
             return
@@ -813,7 +816,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             return
         call = stream.context
         if status is _TIMED_OUT and 0 < call.timeout_ms <= self.server.api.request_timeout_ms:
-            status = DEADLINE_PASSED  # the client's own deadline was the shorter one
+            status = DEADLINE_PASSED  # The client's deadline expired no later than the server's request timeout.
         self._refuse(stream, call.counts.handled, status)
 
     def on_batch_end(self) -> None:

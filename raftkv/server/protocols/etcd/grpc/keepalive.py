@@ -12,7 +12,7 @@ SETTINGS_TIMEOUT_S: Final = 10.0
 
 
 class KeepaliveParams(NamedTuple):
-    """The settings grpc_keepalive_...; the defaults are etcd's."""
+    """The values of the `grpc_keepalive_*` settings. The defaults are the same as etcd's."""
 
     interval_ms: Milliseconds = 7_200_000  # A ping is sent after this time without input.
     timeout_ms: Milliseconds = 20_000  # The connection is closed if nothing arrives within this time after the ping.
@@ -20,7 +20,7 @@ class KeepaliveParams(NamedTuple):
 
 
 class KeepaliveMonitor:
-    """Watches one connection, which sets `received_at` whenever data arrives."""
+    """Detects that the client of one connection is gone. The connection sets `received_at` whenever data arrives."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class KeepaliveMonitor:
         self._timer = loop.call_later(SETTINGS_TIMEOUT_S, self._on_settings_timeout)
 
     def stop(self) -> None:
-        """The connection is closed."""
+        """Stop monitoring, because the connection has closed."""
         self._timer.cancel()
 
     def _on_settings_timeout(self) -> None:

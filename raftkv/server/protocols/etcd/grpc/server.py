@@ -46,7 +46,7 @@ class GrpcServer:
         self._connections: set[GrpcConnection] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._leaderless_since: float | None = None
-        self._is_over = False  # All connections together have more streams than http2_streams_total_max.
+        self._is_over = False  # True while the open streams of all connections exceed http2_streams_total_max.
         self._is_closing = False
 
     def __call__(self) -> GrpcConnection:
@@ -56,7 +56,7 @@ class GrpcServer:
         return len(self._connections)
 
     def add(self, connection: GrpcConnection) -> None:
-        """The connection is open."""
+        """Register a newly opened connection."""
         self._connections.add(connection)
         if self._is_closing:
             connection.announce_shutdown()
@@ -65,7 +65,7 @@ class GrpcServer:
             self._timer = connection.loop.call_later(CHECK_INTERVAL_S, self._check)
 
     def remove(self, connection: GrpcConnection) -> None:
-        """The connection is closed."""
+        """Unregister a connection that has closed."""
         self._connections.discard(connection)
         if not self._connections and self._timer is not None:
             self._timer.cancel()
