@@ -31,7 +31,7 @@ log = logging.getLogger("raftkv.agreement")
 # The pause between steps. A step hashes one range of keys and one range of history. Each hash takes every member
 # about 0.5 ms.
 PAUSE_SECONDS: Final = 1.0
-LAG_SECONDS: Final = 0.1  # This delay lets the other members apply the revision that is compared.
+LAG_SECONDS: Final = 0.1  # The delay before a revision is compared, so that the other members can apply it first.
 LOG_SECONDS: Final = 600.0  # The minimum time between log messages about members that differ.
 TIMES: Final = 2  # The member stops when a quorum agrees on a different hash for a range this many times in a row.
 # After these errors, the next step retries at a newer revision.
@@ -42,7 +42,7 @@ Piece = tuple[int, bytes]
 
 @dataclass(slots=True)
 class _Walk:
-    """The position of one scan: through the keys, or through the history."""
+    """The position of a scan that hashes either all keys or the whole history, one range at a time."""
 
     first: bytes
     place: bytes
@@ -85,7 +85,7 @@ class Comparison:
         return self._storage.store
 
     def start(self, on_error: Callable[[BaseException], None]) -> None:
-        """Compare everything, again and again, until there is an error: Diverged or Corruption."""
+        """Keep comparing the store with the other members' stores until Diverged or Corruption is raised."""
 
         async def run() -> None:
             try:

@@ -17,7 +17,7 @@ _TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
 
 
 def note(directory: Path, text: str) -> None:
-    """Add a line to the file in the data directory. If the disk is full, the damage is only logged."""
+    """Add a line to `damaged/found` in the data directory. If the disk is full, the damage is only logged."""
     when = time.strftime(_TIME, time.gmtime())
     lines = [*read(directory), f"{when} {text}"][-LINES_MAX:]
     with contextlib.suppress(OSError):
@@ -26,12 +26,12 @@ def note(directory: Path, text: str) -> None:
 
 
 def is_noted(directory: Path, text: str) -> bool:
-    """Whether a line has this text."""
+    """Whether this damage is already listed in the file `damaged/found`."""
     return any(line.partition(" ")[2] == text for line in read(directory))
 
 
 def read(directory: Path) -> list[str]:
-    """The lines, oldest first."""
+    """The lines of the file `damaged/found`, oldest first."""
     try:
         return (directory / FOLDER / NAME).read_text(errors="replace").splitlines()
     except OSError:
@@ -39,6 +39,6 @@ def read(directory: Path) -> list[str]:
 
 
 def recent(directory: Path, word: str) -> int:
-    """Count the lines of the last 24 hours that contain `word`."""
+    """Count the lines in `damaged/found` that are from the last 24 hours and contain `word`."""
     since = time.strftime(_TIME, time.gmtime(time.time() - DAY_S))
     return sum(line > since and word in line for line in read(directory))

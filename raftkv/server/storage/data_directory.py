@@ -39,7 +39,8 @@ LOCK_NAME: Final = "LOCK"
 STORE_NAME: Final = "store.lmdb"
 TEMPORARY_SUFFIX: Final = ".tmp"
 
-_GET_FLAGS: Final = 0x80086601  # FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL of linux/fs.h
+# These three constants are FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL from linux/fs.h.
+_GET_FLAGS: Final = 0x80086601
 _SET_FLAGS: Final = 0x40086602
 _NO_COPY_ON_WRITE: Final = 0x00800000
 

@@ -88,17 +88,17 @@ class Defragmentation:
 
     @property
     def is_running(self) -> bool:
-        """Whether an attempt is running."""
+        """Whether a defragmentation is running."""
         return self._task is not None
 
     async def stop(self, reason: RaftKVError) -> None:
-        """Abort the running attempt, or wait for it if it cannot be aborted any more."""
+        """Abort the running defragmentation, or wait for its end if it can no longer be aborted."""
         if self._task is not None:
             self._abort_reason = reason
             await asyncio.wait([self._task])
 
     async def close(self, reason: RaftKVError) -> None:
-        """Like `stop`, and refuse new attempts."""
+        """Like `stop`, but also refuse all later defragmentations."""
         self._closed = reason
         await self.stop(reason)
 
@@ -117,7 +117,7 @@ class Defragmentation:
         for done in waiting:
             done(answer)
 
-    # One attempt.
+    # The steps of one attempt to defragment the store.
 
     async def _attempt(self) -> dict[str, Any]:
         storage = self._storage
@@ -203,7 +203,7 @@ class Defragmentation:
             copied.close()
             raise
 
-    # Catching up.
+    # Applying newer log entries to the copy of the store.
 
     async def _catch_up(self, copy: Store, *, finishing: bool) -> None:
         """Apply log entries until the copy has the store's state.
@@ -223,7 +223,7 @@ class Defragmentation:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     def _replay(self, copy: Store) -> bool:
-        """Apply some of the missing entries to the copy. Returns whether it has caught up."""
+        """Apply some of the log entries that the store's copy lacks. Returns whether the copy has caught up."""
         store = self._storage.store
         ends_s = time.monotonic() + SLICE_SECONDS
         while copy.applied_index < store.applied_index and copy.has_room and time.monotonic() < ends_s:

@@ -37,7 +37,7 @@ class DirectoryWatch:
         count_segments: Callable[[], int],
         store_version: Callable[[], object],
     ) -> None:
-        """The log and the store must be open. Raises OSError."""
+        """Record the current files of the member, whose log and store must be open. Raises OSError."""
         self.loss = ""
         self._directory = directory
         self._incarnation = membership.incarnation
@@ -49,7 +49,7 @@ class DirectoryWatch:
         self._member_file_seen = (0, 0)  # The inode and the modification time at the last check.
         self._store_seen: object = None
         self._store_id: _FileId | None = None
-        self._segments: dict[str, _FileId | None] = {}  # by path
+        self._segments: dict[str, _FileId | None] = {}  # The device and inode of each log file, by path.
         self._list_log()
         self.check_others()
 
@@ -108,7 +108,10 @@ class DirectoryWatch:
             raise self._lose(str(path))
 
     def _check_member_file(self) -> None:
-        """Check member.json by its content, because the member itself rewrites the file."""
+        """Check that member.json still has this member's incarnation (the random id of the data directory).
+
+        The inode cannot be compared instead, because the member itself rewrites the file.
+        """
         try:
             status = self._member_file.stat()
         except FileNotFoundError:

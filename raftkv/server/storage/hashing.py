@@ -47,4 +47,4 @@ class Hashing:
                     if not store.is_applying and hashing.step():
                         return hashing
                     await asyncio.sleep(PAUSE_SECONDS)
-                revision = hashing.revision  # the store was replaced: start again
+                revision = hashing.revision  # The store was replaced, so hash the new store at the same revision.

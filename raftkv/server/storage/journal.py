@@ -29,7 +29,7 @@ log = logging.getLogger("raftkv.journal")
 
 RETRY_FULL_DISK_SECONDS = 0.5
 STOP_POLL_SECONDS = 0.005
-WATCH_SECONDS = 0.5  # how often the idle thread checks whether a sync blocks the loop
+WATCH_SECONDS = 0.5  # The interval at which the idle journal thread checks whether a sync blocks the event loop.
 QUICK_SYNC_SECONDS = 0.002  # A sync up to this duration counts as fast.
 # A sync of this duration or longer counts as slow. Frequent slow syncs move syncing from the loop to the thread.
 SLOW_SYNC_SECONDS = 0.010
@@ -39,14 +39,16 @@ STALLED_SYNC_SECONDS = 0.100
 QUICK_SYNCS_MIN = 128  # After a series of this many fast syncs, the event loop syncs instead of the thread.
 QUICK_SYNCS_MAX = 16_384  # Each stall of the loop doubles the required number of fast syncs, up to this limit.
 # The time that a thread waits for a CPU is subtracted from a sync's duration. Reading that time from the kernel before
-# each sync would slow a put by 4 %, so a reading is reused for this long. Up to this much extra may then be subtracted.
+# each sync would slow a put by 4 %, so a reading is reused for this long. As a result, the subtracted time can be too
+# large by up to this amount.
 WAIT_READING_SECONDS = 0.005
-# After at most this many slow syncs in a row, syncing moves from the event loop to the thread (see `WalJournal._sync`).
+# The score of fast syncs (`_quick_syncs`) is capped at this multiple of the score that the event loop needs to do the
+# syncing. So this many slow syncs in a row always move syncing to the journal thread.
 SERIES_MAX = 4
 
 
 class Save:
-    """A queued save."""
+    """A queued request to write a hard state, entries or snapshot metadata to the WAL."""
 
     __slots__ = ("entries", "hard_state", "size_bytes", "snapshot", "ticket")
 
@@ -73,7 +75,7 @@ class Compaction:
 
 
 class _ThreadCommand(enum.Enum):
-    """Commands for the thread besides saves and compactions."""
+    """Commands for the journal thread, other than writing to the log and compacting it."""
 
     STOP = enum.auto()
     SYNC = enum.auto()  # Sync the data that the loop has already written.
@@ -88,11 +90,11 @@ class ProcessorWait:
         self._read_at, self._read_seconds = -WAIT_READING_SECONDS, 0.0
         try:
             self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # the kernel does not measure it
+        except OSError:  # The kernel does not measure the time spent waiting for a CPU.
             self._file = -1
 
     def seconds(self) -> float:
-        """The total wait since the thread started; 0 if the kernel does not measure it."""
+        """How long the thread has waited for a CPU since it started; 0 if the kernel does not measure that."""
         return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
 
     def recent_seconds(self, now: float) -> float:
@@ -134,7 +136,7 @@ class StallTimer:
 
 
 class WalJournal:
-    """Implements replica.ports.Journal. The event loop queues any number of saves and then calls `sync`."""
+    """Implements replica.ports.Journal. The event loop calls `save` any number of times, and then `sync`."""
 
     def __init__(
         self,
@@ -149,34 +151,37 @@ class WalJournal:
         self._loop = loop
         # Callbacks, set by the owner before `start` and called in the event loop.
         self.on_saved: Callable[[int], None] = _unset
-        # Gets the error when the disk is full, and None when it has room again.
+        # This callback gets the error when the disk is full, and None when the disk has room again.
         self.on_space: Callable[[NoSpace | None], None] = _unset
         self.on_failed: Callable[[BaseException], None] = _unset
         # This callback raises if the log's files were deleted, moved or replaced (directory_watch.py). It runs in
         # whichever thread currently uses the WAL.
         self.check_files: Callable[[], None] = lambda: None
         self._checked = ("", 0, 0)  # The path, device and inode of the newest log file when it was last checked.
-        self._check_at = 0.0  # When the next full check is due, by time.perf_counter.
+        self._check_at = 0.0  # When the next call of `check_files` is due, by time.perf_counter.
         self._observe_sync_seconds = observe_sync_seconds
         self._queue: TimedQueue[Save | Compaction | _ThreadCommand] = TimedQueue()
         # The number of requests that were queued for the journal's thread and are not yet reported as done. While it is
         # above 0, only that thread uses the WAL.
         self._in_thread = 0
-        self._in_loop: list[Save] = []  # The next `sync` writes these saves in the loop.
+        self._in_loop: list[Save] = []  # The next `sync` call writes these saves to the WAL, in the event loop.
         self._next_ticket = 1
         self.written_bytes = 0  # The bytes written to the WAL since the process started.
         # The next four fields belong to whichever thread currently uses the WAL.
         self._written_ticket = 0
         self._synced_ticket = 0
         self._disk_full = False
-        self._quick_syncs = 0  # Fast syncs raise this score, slow ones lower it. While it is high, the loop syncs.
+        # Fast syncs raise this score, and slow ones lower it. While it is at least `_quick_syncs_needed`, the event
+        # loop does the syncing. Otherwise the journal thread does.
+        self._quick_syncs = 0
         self._quick_syncs_needed = QUICK_SYNCS_MIN
-        self._stall_seconds_max = stall_seconds_max  # a sync that blocks the loop for longer is logged
+        self._stall_seconds_max = stall_seconds_max  # A sync that blocks the event loop for longer than this is logged.
         self._loop_held_since = 0.0  # When the sync that now blocks the loop began (monotonic seconds); 0 if none does.
         self._reported_held_since = 0.0
         self._loop_wait = ProcessorWait()
         self._thread_stall, self._loop_stall = StallTimer(), StallTimer()
-        self._unsaved: deque[tuple[Save, float]] = deque()  # pending saves with their start time (monotonic, s)
+        # The saves that are not durable yet, each with the monotonic time at which it was queued.
+        self._unsaved: deque[tuple[Save, float]] = deque()
         self.pending_bytes = 0  # The size of the entries that are not durable yet.
         self.durable_index = durable_index
         self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
@@ -200,9 +205,9 @@ class WalJournal:
         return ticket
 
     def sync(self) -> None:
-        """Write and sync the saves that were queued for the event loop since the last call. May call `on_saved`.
+        """Write and sync the saves that are queued in `_in_loop`. This blocks the event loop and may call `on_saved`.
 
-        Saves that were handed to the thread are not waited for.
+        It does not wait for the saves that were handed to the journal thread.
         """
         saves, self._in_loop = self._in_loop, []
         if not saves:
@@ -215,7 +220,7 @@ class WalJournal:
                 self._synced_ticket = self._written_ticket
                 self._on_saved(self._synced_ticket)
             else:
-                self._hand_to_thread(_ThreadCommand.SYNC)  # the disk is full: the thread retries
+                self._hand_to_thread(_ThreadCommand.SYNC)  # The disk is full, so the journal thread retries the sync.
         except BaseException as error:
             self.on_failed(error)
         finally:
@@ -227,7 +232,7 @@ class WalJournal:
         self._hand_to_thread(Compaction(index, term))
 
     def check_files_if_idle(self) -> None:
-        """Call `check_files` if the thread is idle. A busy thread calls it itself, after its sync."""
+        """Call `check_files` if the journal thread is idle. Otherwise that thread makes the call after its sync."""
         if not self._in_thread:
             self.check_files()
 
@@ -249,7 +254,7 @@ class WalJournal:
         return self._wal.refusal
 
     async def stop(self) -> None:
-        """Finish the queue, close the log, end the thread."""
+        """Finish the queued writes, close the log, and end the journal thread."""
         self.sync()
         self._hand_to_thread(_ThreadCommand.STOP)
         # Poll, because awaiting `join` needs another thread, which the system's limit on threads may not allow.
@@ -281,7 +286,7 @@ class WalJournal:
         assert self.pending_bytes >= 0, "a save is counted once"
         self.on_saved(ticket)
 
-    # In the thread.
+    # These methods run in the journal thread.
 
     def _run(self) -> None:
         try:
@@ -344,7 +349,7 @@ class WalJournal:
                 self._stall_seconds_max,
             )
 
-    # In the loop or in the thread.
+    # These methods run in the event loop or in the journal thread, whichever currently uses the WAL.
 
     def _write(self, saves: Sequence[Save]) -> None:
         for save in saves:
@@ -352,11 +357,12 @@ class WalJournal:
             self._written_ticket = save.ticket
 
     def _sync(self, *waits: ProcessorWait) -> bool:
-        """Sync the WAL, and update the count that decides whether the loop or the thread syncs next.
+        """Sync the WAL, and update the score that decides whether the event loop or the journal thread syncs next.
 
-        Returns False if the disk is full. The WAL then keeps the data, and the next call retries. `waits` measure the
-        time spent waiting for a CPU, which does not count as sync time. They cover the calling thread, and also the
-        loop's thread if that thread may hold the GIL meanwhile.
+        Returns False if the disk is full. The WAL then keeps the data, and the next call retries.
+
+        Time spent waiting for a CPU does not count as sync time. `waits` has a timer for the calling thread's waiting.
+        It also has one for the event loop's thread if that thread may hold the GIL during the sync.
         """
         started, waited = time.perf_counter(), 0.0
         for wait in waits:
@@ -385,8 +391,9 @@ class WalJournal:
         # on a busy machine that is worse: each save would wait for a CPU two more times.
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
-        # The event loop syncs while `_quick_syncs` is at least `_quick_syncs_needed`. A fast sync adds 1, and a slow
-        # one subtracts the needed number. A sync that stalls the loop resets the count and doubles the needed number.
+        # The event loop syncs while the score `_quick_syncs` is at least the threshold `_quick_syncs_needed`. A fast
+        # sync adds 1 to the score, and a slow one subtracts the threshold. A sync that stalls the loop resets the score
+        # to 0 and doubles the threshold.
         if seconds <= QUICK_SYNC_SECONDS:
             self._quick_syncs = min(self._quick_syncs + 1, SERIES_MAX * self._quick_syncs_needed)
         elif seconds >= SLOW_SYNC_SECONDS:
@@ -410,7 +417,7 @@ class WalJournal:
         try:
             self._wal.compact(last.index, last.term)
         except NoSpace:
-            pass  # nothing is lost: the next compaction retries, and `has_space` is False
+            pass  # Nothing is lost: the next compaction tries again. `has_space` reports the full disk.
         self.check_files()  # The compaction may have started a new log file.
 
     def _report(self, callback: Callable[..., None], *arguments: object) -> None:

@@ -22,7 +22,7 @@ _BITS: Final = 32
 
 
 def read(path: Path) -> Any:
-    """The content. Raises FileNotFoundError, ValueError if it cannot be parsed."""
+    """Return the parsed file. Raises FileNotFoundError, or ValueError if the file cannot be parsed."""
     return json.loads(_repaired(path.read_bytes()))
 
 

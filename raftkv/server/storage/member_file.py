@@ -45,14 +45,14 @@ class Membership:
 
     @classmethod
     def bootstrap(cls, cluster_name: str, name: str, initial_cluster: dict[str, str]) -> "Membership":
-        """A new initial member with a random incarnation."""
+        """Create the identity of an initial member, with a random incarnation (the id of its data directory)."""
         assert name in initial_cluster, "the member is part of the initial cluster"
         incarnation = secrets.randbits(63) or 1
         return cls(cluster_name, name, node_id_of(cluster_name, name), incarnation, dict(initial_cluster))
 
     @property
     def is_restored(self) -> bool:
-        """Whether a restore or a recovery created this member. In no other case is it the only one in `ids`."""
+        """Whether a restore or a recovery created this member. Only then does `ids` list this member alone."""
         return list(self.ids) == [self.name]
 
     def peers(self) -> dict[NodeId, tuple[str, str]]:
@@ -87,12 +87,12 @@ def save_membership(directory: Path, membership: Membership) -> None:
 
 
 def save_former_addresses(directory: Path, addresses: list[str]) -> None:
-    """Write the client addresses of the cluster that this data is from, durably."""
+    """Durably save the client addresses of the old cluster, from which this data was restored or recovered."""
     json_files.write(directory / _FORMER_MEMBERS, addresses)
 
 
 def load_former_addresses(directory: Path) -> list[str]:
-    """The client addresses of the cluster that this data is from; empty if they were not saved or cannot be read."""
+    """The client addresses of the cluster before a restore or recovery; empty if they are missing or unreadable."""
     try:
         return [str(address) for address in json_files.read(directory / _FORMER_MEMBERS)]
     except (OSError, ValueError, TypeError):

@@ -46,7 +46,7 @@ from raftkv.server.wal.recovery import Recovered, contents
 from raftkv.server.wal.wal import Wal
 from raftkv.wire.settings import Settings, settings_of
 
-TERMS_SKIPPED: Final = 1  # The new cluster's log begins this many terms after the old one.
+TERMS_SKIPPED: Final = 1  # The new cluster's first term is this much higher than the old cluster's last term.
 FIRST_SEGMENT_BYTES: Final = MIB  # The first log segment is small, because the disk may be almost full.
 OTHER_SOURCES: Final = "use another member, or restore a backup"
 
@@ -299,7 +299,7 @@ def _build(
 
 
 def _new_membership(old: Membership) -> Membership:
-    """A new member id and incarnation, with the same name and address."""
+    """Return `old` with a new member id and a new incarnation (data directory id). Name and address are kept."""
     node_id = secrets.randbits(63) or 1
     own = next((address for name, address in old.initial_cluster.items() if name == old.name), "")
     return Membership(

@@ -18,7 +18,8 @@ _READY_NAME: Final = "replacement-"
 _OLD_NAME: Final = "before-recovery-"
 _FOLDERS: Final = ("wal", "store", "snapshots")
 _FILES: Final = ("peers.json", "member.json")
-# The names that a data directory may contain before a member is created in it. A recovery may leave others behind.
+# The names that a data directory may contain before a member is created in it. The leftovers of a recovery are not
+# listed here.
 ENTRIES: Final = frozenset({*_FOLDERS, *_FILES, "LOCK", "joining.json", "lost+found"})
 
 
@@ -72,7 +73,7 @@ def finish_replacement(path: Path) -> None:
         for directory in (ready, old, path):
             RealDisk().sync_directory(str(directory))
         if not ((old / "member.json").exists() or any(old.glob("wal/*.wal")) or any(old.glob("store/*.lmdb"))):
-            shutil.rmtree(old)  # there was no member before
+            shutil.rmtree(old)  # The replaced directory held no member's data, so there is nothing to keep.
         shutil.rmtree(ready)
 
 

@@ -20,7 +20,7 @@ ROUND_SECONDS_MIN: Final = 1.0
 
 
 class Scrub:
-    """Runs until `close`, or until it finds damage.
+    """The thread that verifies the checksums of the store's pages. It runs until `close`, or until it finds damage.
 
     `completed_at` is the time at which the last full pass ended, by time.monotonic.
     """
@@ -36,7 +36,7 @@ class Scrub:
         self._loop = loop
         self._on_damage = on_damage
         self._stopped = Event()
-        self.completed_at = time.monotonic()  # the store was checked when it was opened
+        self.completed_at = time.monotonic()  # Opening the store verified its pages, which counts as a full pass.
         Thread(target=self._run, name="scrub", daemon=True).start()
 
     def close(self) -> None:

@@ -68,7 +68,8 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
         log.error("the store was damaged again before this member was ready: the disk is failing")
         return False
     found = str(error).partition(f": {REPLACE_MEMBER}")[0]
-    is_new = not is_noted(path, found)  # each start finds the same damage until it is repaired
+    # Each start finds the same damage until it is repaired, so the damage may already be recorded.
+    is_new = not is_noted(path, found)
     if is_new or is_diverged:
         note(path, found)
     if repaired_pages == 0 and "offset" in error.details and is_new:
@@ -148,7 +149,7 @@ def put_store_aside(directory: DataDirectory) -> None:
 
 
 def report_log(path: Path, recovered: Recovered) -> None:
-    """Log what was wrong with the log at the start, and note damage in the data directory."""
+    """Report the problems that were found in the WAL at startup, and record any damage in `damaged/found`."""
     if recovered.repaired_frames:
         count = recovered.repaired_frames
         log.error("flipped a bit of the log back, in %d records: check the disk and the memory", count)

@@ -44,7 +44,7 @@ class ThreadedReader:
         self._closed = False
 
     def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
-        """Read in the thread. `deliver` is called in the event loop, but not after `close`."""
+        """Read a chunk in the worker thread, and pass it to `deliver` in the event loop unless `close` was called."""
         assert not self._closed, "a closed snapshot is not offered"
         reading = self._loop.run_in_executor(self._thread, self._reader.read, offset, size_max)
         reading.add_done_callback(lambda done: self._on_read(done, deliver))
@@ -113,7 +113,7 @@ class IncomingSnapshot:
         )
 
     def take(self, meta: SnapshotMeta) -> SnapshotReceiver:
-        """Hand over the receiver of the complete snapshot to the caller."""
+        """Return the receiver that holds the complete snapshot. The caller owns it from now on."""
         receiver, self._receiver = self._receiver, None
         assert receiver is not None and receiver.meta.snapshot_id == meta.snapshot_id, "it was received"
         return receiver

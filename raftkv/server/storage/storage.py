@@ -91,7 +91,7 @@ class StoreDriver:
         self.commits_paused = False  # True during the last step of a defragmentation.
         self.before_install: Callable[[], Awaitable[None]] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self.full: NoSpace | None = None  # the error while the store's disk is full
+        self.full: NoSpace | None = None  # While the store's disk is full, this holds the error.
         self._snapshot_failure, self._snapshot_failed_at = "", 0.0
         self.on_progress: Callable[[], None] = lambda: None
         self.on_store_replaced: Callable[[], None] = lambda: None
@@ -127,11 +127,11 @@ class StoreDriver:
 
     @property
     def durable_applied_index(self) -> Index:
-        """The applied index that is durable in the store. During a defragmentation, the copy's index if it is lower."""
+        """The applied index that is durable in the store. A defragmentation may lower the result to `hold_index`."""
         durable_index = self.store.durable_applied_index
         return durable_index if self.hold_index is None else min(durable_index, self.hold_index)
 
-    # Commits.
+    # Committing applied entries to the store's file.
 
     def commit_if_due(self, journal_durable_index: Index) -> None:
         """Start a commit if the interval has passed, the uncommitted changes are large, or compaction needs one.
@@ -180,9 +180,9 @@ class StoreDriver:
         return self._replacing
 
     def replace_store(self, store: Store) -> Store:
-        """Switch to a copy of the store with the same state. The copy's file has already replaced the old file.
+        """Switch to `store`, a copy that has the same state as the current store. Returns the old store.
 
-        The caller closes the old one.
+        The copy's file has already replaced the old file. The caller must close the old store.
         """
         assert self._committing is None, "no commit is running"
         old, self.store = self.store, store
@@ -218,7 +218,7 @@ class StoreDriver:
         if not self.store.release_committed(RELEASED_PER_STEP):
             self._loop.call_later(RELEASE_PAUSE_SECONDS, self._release_committed)
 
-    # Compacted history is deleted in small steps.
+    # Deleting compacted MVCC history, in small steps.
 
     def _schedule_compaction(self) -> None:
         if self._compaction_handle is None and self.store.compaction.has_work:
@@ -237,7 +237,7 @@ class StoreDriver:
             self._compaction_handle.cancel()
             self._compaction_handle = None
 
-    # Snapshots, outgoing.
+    # Making snapshots for followers.
 
     def begin_snapshot(self, configuration: Configuration) -> None:
         """Copy the committed state in a thread, then call `on_snapshot_made`."""
@@ -277,13 +277,13 @@ class StoreDriver:
             self._snapshot_failure, self._snapshot_failed_at = str(error), self._loop.time()
             target.unlink(missing_ok=True)
             return None
-        target.unlink()  # the open file stays readable, and a crash leaves nothing behind
+        target.unlink()  # The open file stays readable. Deleting it now means that a crash leaves no file behind.
         log.info("made a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)
         self.snapshots_made += 1
         self._snapshot_failure = ""
         return ThreadedReader(reader, loop=self._loop, thread=self.chunk_thread, on_failed=self.on_failed)
 
-    # Snapshots, incoming.
+    # Receiving and installing the leader's snapshots.
 
     def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
         """Store a chunk. Returns the next expected offset."""
@@ -389,7 +389,10 @@ class StoreDriver:
             self.on_failed(error)
 
     async def close(self, journal_durable_index: Index) -> None:
-        """Commit the applied entries if the log has them, so that the next start replays less. Then close."""
+        """Close the store.
+
+        First commit the applied entries if they are durable in the log, to speed up the next start.
+        """
         self._cancel_compaction()
         self.scrub.close()
         # Skip the last commit during a snapshot installation: the store may be closed, and the snapshot supersedes it.

@@ -36,7 +36,7 @@ _MODIFY_DATA: Final = _NEED_SPACE | {DELETE_RANGE, COMPACT, LEASE_REVOKE, POOL_D
 
 
 def needs_space(command: Command) -> bool:
-    """Whether a command or a command inside it may need space. False for an invalid one."""
+    """Whether a command, or a command nested in it, may need more storage space. False for an invalid command."""
     return _contains(command, _NEED_SPACE)
 
 

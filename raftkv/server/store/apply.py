@@ -183,7 +183,7 @@ def _check_owner(state: State, session: StoredSession, user: Any) -> None:
 
 
 def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Steps[list[Answer]]:
-    """Run the commands that are new to the session. A repeated command gets its first answer and changes nothing."""
+    """Run the commands that the session has not seen. A retried command only gets the answer of its first run."""
     settings = state.cluster.settings
     kept = session.answers
     window_start = session.ack_below
@@ -319,7 +319,7 @@ def _delete_range(state: State, command: Command) -> Steps[Answer]:
 
 def _txn(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
-    if not state.auth_enabled:  # otherwise `check_access` has validated it already
+    if not state.auth_enabled:  # With authentication on, `check_access` has already validated the command.
         validate(command, settings)
     return apply_txn(state.mvcc, command, settings.range_reply_bytes_max)
 

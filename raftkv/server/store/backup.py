@@ -106,7 +106,7 @@ class BackupWriter:
             return
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._partial)
-        with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffer
+        with contextlib.suppress(OSError):  # On a full disk, `close` raises because it cannot flush the buffer.
             self._file.close()
 
     def _check_free(self) -> None:
@@ -191,7 +191,10 @@ def _is_store_file(file: BinaryIO, total_bytes: int) -> bool:
 
 
 def _read_trailer(file: BinaryIO, total_bytes: int) -> bytes:
-    """The trailer, with the final hash if an etcd client has saved the file. Empty if there is none."""
+    """The backup's trailer, plus the SHA-256 that follows it in a file saved by an etcd client.
+
+    Empty if it has none.
+    """
     for end_bytes, fits in (
         (TRAILER_BYTES + _SHA256_BYTES, total_bytes % _ALIGNMENT == _SHA256_BYTES),
         (TRAILER_BYTES, True),

@@ -43,7 +43,7 @@ Counts = list[int]  # For one prefix: the number of keys, the bytes of their rec
 
 
 class Census:
-    """One pass over the keys and the events up to a revision."""
+    """Counts the bytes used per key prefix, in one pass over all keys and over the events up to a revision."""
 
     def __init__(self, revision: Revision) -> None:
         self._revision = revision
@@ -101,7 +101,7 @@ class Census:
         self._rest = _sum([self._rest, *(counts for root in dropped for counts in self._roots.pop(root).values())])
 
     def largest(self, prefixes_max: int) -> list[PrefixUsage]:
-        """The largest prefixes so far, and after them the rest, if there is any."""
+        """The prefixes that use the most space so far, followed by one total for any other prefixes."""
         found = [item for branches in self._roots.values() for item in branches.items()]
         found.sort(key=lambda item: -max(item[1][1], item[1][2]))
         rest = _sum([self._rest, *(counts for _, counts in found[prefixes_max:])])

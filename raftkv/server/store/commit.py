@@ -93,7 +93,8 @@ class CommitJob:
             if record is not None:
                 puts.append((key, record))
             elif not self.overlay.began_without(key):
-                # Table HEAD has the key only if it existed before this overlay. A key that was both created and deleted
-                # in the overlay needs no delete. Most keys of locks and job claims are that short-lived.
+                # The table HEAD on disk has the key only if it existed before this commit's changes. A key that was
+                # both created and deleted within these changes needs no delete. Most keys of locks and job claims
+                # are that short-lived.
                 deletes.append(key)
         return TableChange(HEAD, puts, deletes)

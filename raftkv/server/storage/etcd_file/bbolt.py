@@ -91,7 +91,7 @@ class BboltFile:
                 f"{self._file.name} belongs to an etcd that is running: stop it, or use `etcdctl snapshot save`"
             ) from None
         except OSError:
-            pass  # the file system has no locks, so no etcd runs on it
+            pass  # The file system does not support locks, so etcd cannot be running on it.
 
     def _verified_hash(self) -> str:
         digest, descriptor = hashlib.sha256(), self._file.fileno()

@@ -124,7 +124,8 @@ class EtcdContents:
         Returns a map from each key that has a lease to the lease's id.
         """
         lease_of_key: dict[bytes, int] = {}
-        longest_key, largest_value = (0, b""), (0, b"")  # a size, and the key
+        # Each pair holds the largest size so far and the key that has it.
+        longest_key, largest_value = (0, b""), (0, b"")
         most_puts = most_bytes = puts = put_bytes = last_revision = last_sub = 0
         for record in self.events():
             revision, sub, kind, _, _, lease, key_bytes = unpack_header(record)
@@ -245,7 +246,7 @@ class EtcdContents:
                     f"{one.range_end[:_KEY_BYTES_SHOWN]!r} covers no key in etcd, and is left out"
                 )
             elif kinds.setdefault((one.key, one.range_end), one.permType) != one.permType:
-                kinds[one.key, one.range_end] = READWRITE  # the union of any two different kinds
+                kinds[one.key, one.range_end] = READWRITE  # Two different permission types always add up to READWRITE.
         return [(kind, *bounds) for bounds, kind in kinds.items()]
 
 

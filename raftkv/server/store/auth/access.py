@@ -150,7 +150,7 @@ class Access:
                 rule(self._leases, outsider, command)
 
     def visible_pools(self, command: Sequence[Any], answer: Answer, user: str | None, auth_revision: int) -> Answer:
-        """The answer to a read of pools that `check` has permitted, without the pools that the user may not see."""
+        """Remove the resource pools that the user may not see from the answer to a read that `check` has permitted."""
         if self._pool_rights is None:
             return answer
         grants = self._auth.grants_of(user, auth_revision)
@@ -179,12 +179,12 @@ def _require(permitted: bool) -> None:
 
 
 def _root_only(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Only users with the role root."""
+    """Refuse the command. This rule is for operations that only users with the role root may run."""
     raise PermissionDenied("this operation requires the role root")
 
 
 def _any_user(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Any authenticated user."""
+    """Permit the command for any authenticated user."""
 
 
 def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -215,8 +215,9 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """
     _, _, compares, success, failure = command
     for compare in compares:
-        # `covers_key` also permits the key of a pool request if the user may see the request's current pool. That is
-        # safe here: a comparison cannot read older revisions, at which the key may have belonged to another pool.
+        # Each request for a resource pool's capacity has a key. `covers_key` lets a user read that key if the user may
+        # see the pool. At older revisions, the same key may have belonged to a pool that the user may not see. A
+        # compare reads only the current revision, so it cannot reveal those revisions.
         _require(grants.read.covers(compare[2], compare[4]) if compare[4] else grants.read.covers_key(compare[2]))
     for branch in (success, failure):
         for operation in branch:
@@ -286,7 +287,7 @@ def _wait(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _user_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """A user may read itself."""
+    """A user may read its own user record."""
     _require(command[2] == grants.user)
 
 
@@ -296,7 +297,7 @@ def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Changing a pool needs write permission on its pool key.
+    """Changing a resource pool needs write permission on the key `pool_key(name)`.
 
     While the store has the format FIRST_FORMAT, members of older releases may be in the cluster. Errors are stored in
     the replicated sessions, so all members must produce the same message. Therefore only POOL_CONFIGURE, which those
@@ -311,10 +312,10 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
 
 
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """As for a PUT, the user needs write permission on all keys of the lease.
+    """Check a request for a resource pool's capacity. As for a PUT, the user must be able to write the lease's keys.
 
-    A pool request's key is attached to its lease, so it is one of the checked keys. This keeps a user from repeating or
-    changing another user's request.
+    Each such request has a key that is attached to its lease, so that key is checked too. This keeps a user from
+    repeating or changing another user's request.
     """
     if isinstance(grants, PoolGrants):
         grants.check_request(command[2], command[4])
@@ -331,7 +332,7 @@ def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """Check a read of pools. A user without per-pool rights needs read permission on the keys of all pools."""
+    """Check a read of resource pools. A user without per-pool rights needs read permission on the keys of all pools."""
     if isinstance(grants, PoolGrants):
         grants.check_read(command)
     else:
@@ -351,9 +352,9 @@ def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterabl
 
 
 def _keys_in_doubt(keys: SortedKeys, coverage: Coverage) -> Iterator[bytes]:
-    """The keys whose permission must be checked one by one: those outside `coverage`, and those that pools use.
+    """The keys whose permission must be checked one by one: those outside `coverage`, and those of resource pools.
 
-    The permission for a key of a pool request also depends on who owns the request.
+    Each request for a pool's capacity has a key, and the permission for that key also depends on who owns the request.
     """
     start: bytes | None = b""
     while start is not None and (key := next(keys.starting_at(start), None)) is not None:

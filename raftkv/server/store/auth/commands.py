@@ -132,7 +132,7 @@ def _change_password(state: "State", command: Command) -> Answer:
 
 
 def _grant_role(state: "State", command: Command) -> Answer:
-    """The role root can be granted even if it does not exist."""
+    """Grant a role to a user. The role root can be granted even if it has not been created."""
     _, _, name, role = command
     user = _user(state, name)
     if role != ROOT:
@@ -219,7 +219,7 @@ def _revoke_permission(state: "State", command: Command) -> Answer:
 
 
 def _set_quota(state: "State", command: Command) -> Answer:
-    """A quota may be set below the role's current usage. Nothing is deleted then, but nothing can be added."""
+    """Set a role's quotas. A quota may be below the current usage: nothing is deleted, but nothing can be added."""
     _, _, role, changes = command
     if role == ROOT:
         raise InvalidAuthManagement("the role root cannot have a quota")

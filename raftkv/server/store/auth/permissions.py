@@ -62,7 +62,7 @@ class Coverage:
         return key < wanted and (end is None or wanted <= end)
 
     def parts(self, key: bytes, range_end: bytes) -> list[tuple[bytes, bytes]]:
-        """The parts of [key, range_end) that are covered, each as a (key, range_end) pair."""
+        """The parts of [key, range_end) that lie within this object's ranges, each as a (key, range_end) pair."""
         wanted = _end(key, range_end)
         found: list[tuple[bytes, bytes]] = []
         for start, end in zip(self._starts, self._ends, strict=True):
@@ -73,7 +73,7 @@ class Coverage:
         return found
 
     def covers_all(self, keys: Iterable[bytes]) -> bool:
-        """Whether all of these keys are covered."""
+        """Whether each of these keys lies in one of the ranges."""
         if len(self._starts) == 1 and self._ends[0] is None and self._starts[0] <= _OPEN_END:
             return True
         return all(map(self.covers_key, keys))

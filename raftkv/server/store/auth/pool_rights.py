@@ -47,7 +47,10 @@ def _touches(coverage: Coverage, prefix: bytes) -> bool:
 
 
 class PoolGrants(Grants):
-    """The key permissions of a user who has some access below `raftkv.pools/`, plus the pool rights that they imply."""
+    """The permissions of a user who may access some keys below `raftkv.pools/`.
+
+    Permissions on those keys imply rights to see, use or administer resource pools. This class adds those rights.
+    """
 
     __slots__ = ("_pools", "administers_all", "granted", "sees_any")
 
@@ -67,7 +70,7 @@ class PoolGrants(Grants):
         self.write = _Writable(self)
 
     def request_at(self, key: bytes) -> Request | None:
-        """The request that a key below REQUEST_PREFIX or GRANT_PREFIX names."""
+        """The pool request whose id follows REQUEST_PREFIX or GRANT_PREFIX in `key`; None if there is none."""
         return self._pools.requests.get(key[len(GRANT_PREFIX) :].decode(errors="replace"))
 
     def sees(self, pool: str) -> bool:
@@ -113,7 +116,10 @@ class PoolGrants(Grants):
             )
 
     def owns_key(self, key: bytes) -> bool:
-        """Whether the key is that of a request of this user. A user needs no permission to see or end its requests."""
+        """Whether the key represents one of this user's pool requests.
+
+        Users may always see and end their own requests.
+        """
         request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         return request is not None and request.user == self.user
 
@@ -144,7 +150,7 @@ class PoolGrants(Grants):
 
 
 class _Readable(Coverage):
-    """The granted read ranges, plus the single keys of requests in pools that the user may see."""
+    """The keys that a user may read: the granted ranges, and the key of each request in a pool that it may see."""
 
     __slots__ = ("_grants",)
 
@@ -164,13 +170,18 @@ class _Readable(Coverage):
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        # Pool rights do not extend to ranges and watches, because those can read history. At an older revision, the
-        # same request id may have been used in a pool that the user may not see.
+        # The right to see a pool does not permit range reads or watches of its requests' keys, because those can read
+        # history. At an older revision, the same key may have belonged to a request in a pool that the user may not
+        # see.
         return self._grants.granted.read.covers(key, range_end)
 
 
 class _Writable(Coverage):
-    """The granted write ranges. A pool request's current key is writable exactly if the user controls the request."""
+    """The keys that a user may write: the granted ranges, with one exception.
+
+    A request for a pool's capacity is represented by a key. That key is writable exactly if the user may end or change
+    the request (`PoolGrants.controls`).
+    """
 
     __slots__ = ("_grants",)
 
@@ -198,7 +209,7 @@ class _Writable(Coverage):
 
 
 class PoolRights:
-    """Adds the rights for pools to the permissions of users."""
+    """Extends each user's key permissions with the rights to see, use and administer resource pools."""
 
     __slots__ = ("_by_user", "_cluster", "_generation", "_pools")
 
@@ -221,16 +232,16 @@ class PoolRights:
         return found
 
     def of_outsider(self, grants: Grants) -> PoolGrants | None:
-        """PoolGrants for a user who has no pool right but may still own requests.
+        """Wrap the permissions of a user who has no right on any resource pool, but may still own requests in one.
 
-        Returns None for all other users, and before TEAMS_FORMAT.
+        Returns None for all other users, and while the store's format is older than TEAMS_FORMAT.
         """
         if self._cluster.format < TEAMS_FORMAT or isinstance(grants, PoolGrants):
             return None
         return PoolGrants(grants, self._pools)
 
     def visible(self, grants: Grants, command: Sequence[Any], answer: Answer) -> Answer:
-        """The answer to a permitted read of pools, with only what the user sees."""
+        """Remove what the user may not see from the answer to a permitted read of resource pools."""
         if command[0] == POOL_WHY:
             return answer
         pools = self._pools.pools

@@ -33,7 +33,8 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     named: str = options.get("tenant", "")
     known = state.pools.requests.get(request_id)
     if known is not None and (known.user or "restart" in options) and not named:
-        named = known.tenant  # a repeated request keeps its tenant, although the default may have changed
+        # A repeated request keeps its tenant (quota account), even if the user's default tenant has changed since.
+        named = known.tenant
     if not state.auth_enabled or state.cluster.format < TEAMS_FORMAT:
         return "", named or options.get("for_user", "")
     grants = state.auth.grants_of(state.user, state.auth_revision)
@@ -52,7 +53,7 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
 
 
 def expected_tenant(auth: Auth, all_pools: Pools, user: str | None, command: Command) -> str:
-    """The tenant that apply would give a valid new request now."""
+    """Predict the tenant (quota account) that a valid new pool request would get if it were applied now."""
     named: str = command[5].get("tenant", "")
     if user and auth.enabled and not named:
         with suppress(PermissionDenied):  # Apply will refuse the request in that case.
@@ -65,7 +66,7 @@ def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) 
     named: str = options.get("tenant", "")
     pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
     if "for_user" in options:
-        # The request is made for a user who submitted jobs and has since been deleted.
+        # A request on behalf of another user may name a user who submitted jobs and has since been deleted.
         if options["for_user"] not in auth.users:
             return named or options["for_user"]
         grants = auth.grants_of(options["for_user"], NEVER_OUTDATED)
@@ -121,8 +122,8 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     in_use: set[str] = set()
     for request in all_pools.requests.values():
         if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
-            # This early return must give the same result on all members. So it leaves out `in_use`, whose content so
-            # far depends on the order of `requests`, and that order differs between members.
+            # Return only `wanted`, without the tenants collected in `in_use` so far. Those depend on the order of
+            # `requests`, which differs between members, and all members must get the same result.
             if request.tenant == wanted:
                 return {wanted}
             in_use.add(request.tenant)

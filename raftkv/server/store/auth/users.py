@@ -33,7 +33,8 @@ _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 ISSUED_MAX: Final = 100_000
 
-# The source of `Auth.generation`. All stores of a process share it, so that no two of them draw the same number.
+# The counter from which `Auth.generation` takes its values. All stores in a process share it, so that no two stores get
+# the same value.
 _generations = count(1)
 
 
@@ -43,7 +44,7 @@ class User:
 
     password: str
     no_password: bool
-    roles: list[str]  # sorted
+    roles: list[str]  # The names of the user's roles, sorted.
     since: int
 
 
@@ -85,7 +86,7 @@ class Auth:
         self._changed: set[bytes] = set()
         self._grants: dict[str, Grants] = {}
 
-    # Permissions.
+    # Looking up the permissions of users.
 
     def grants_of(self, user: str | None, auth_revision: int) -> Grants:
         """The permissions of a caller.
@@ -117,7 +118,7 @@ class Auth:
         known = self.users.get(user)
         return known is not None and auth_revision >= max(known.since, self.since)
 
-    # Changes.
+    # Tracking changed records for the next commit.
 
     def record_change(self, *keys: bytes, raises_revision: bool = True) -> bytes:
         """Mark the records with these keys as changed, so that the next commit writes them.
@@ -153,7 +154,7 @@ class Auth:
         return issued
 
     def take_over(self, other: "Auth") -> None:
-        """Copy the unreplicated fields from `other`. Call it when this store replaces one with the same content."""
+        """Copy the unreplicated fields from `other`, whose store is being replaced by this one with equal content."""
         self.issued = other.issued
         self.generation = other.generation
 

@@ -1,1 +1,1 @@
-"""The tables below the store, in LMDB or in memory. Start with keyspace.py."""
+"""The ordered tables in which the store keeps its data, in LMDB or in memory. Start with keyspace.py."""

@@ -68,15 +68,18 @@ class Keyspace(Protocol):
     def get(self, table: int, key: bytes) -> bytes | None: ...
 
     def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
-        """Whether `window` would find no item. It costs about as much as `get`."""
+        """Whether the table has no key with start <= key < end. This costs about as much as `get`."""
         ...
 
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
-        """Items with start <= key < end, at least one if there is any. It stops once a limit is reached."""
+        """Read the items with start <= key < end until a limit is reached.
+
+        Returns at least one item if there is any.
+        """
         ...
 
     def keys(self, table: int, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
-        """As `window`, without the values."""
+        """Like `window`, but returns only the keys, and the key to resume from (None at the end of the range)."""
         ...
 
     def floor(self, table: int, key: bytes) -> Item | None:

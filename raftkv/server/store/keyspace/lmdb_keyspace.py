@@ -112,7 +112,9 @@ class LmdbKeyspace:
         self._trees: Trees = {}  # LMDB's B-trees by name, as the read transaction sees them.
         self._disk_reads = 0  # The reading thread's count of major page faults when it last verified checksums.
         self._file = -1  # A descriptor of the store's file, used to read its modification time.
-        self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
+        # The current period between commits. It is None while a commit writes to the file, and if the file is not open
+        # for writing.
+        self._idle: _IdlePeriod | None = None
         # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` is how many of them were
         # followed by a complete scrub, the background pass (`check`) that verifies the checksums of all pages.
         self._foreign_writes = self._compared_writes = 0
@@ -121,9 +123,11 @@ class LmdbKeyspace:
         self._is_scrubbing = False
         # The result of `used_bytes` is cached until the next `renew`, because that method is called on every tick.
         self._used_bytes: int | None = None
-        self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
+        # The allocated and the used bytes at the time of `close`, for metrics that are read afterwards.
+        self._last_sizes: tuple[int, int] | None = None
         existed = os.path.exists(path)
-        if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
+        # Old versions of py-lmdb do not refuse to open the same file twice.
+        if not read_only and open_keyspace(path) is not None:
             raise DiskFailure(f"{path} is already open in this process", details={"file": path})
         try:
             file_format = format_of(path)
@@ -171,7 +175,7 @@ class LmdbKeyspace:
 
     @classmethod
     def open(cls, path: str, limits: Limits) -> "LmdbKeyspace":
-        """The store file of a member. Created if it does not exist."""
+        """Open the store file of a member, or create the file if it does not exist."""
         return cls(path, limits.map_bytes)
 
     def get(self, table: int, key: bytes) -> bytes | None:
@@ -506,7 +510,7 @@ class LmdbKeyspace:
             # Metrics still read the sizes while another store replaces this one.
             self._last_sizes = (self.allocated_bytes(), self.used_bytes())
             self._closed = True
-            # This is False if another store's file was renamed to this path.
+            # `owns_path` is False if another store's file was renamed to this path.
             owns_path = _OPEN.get(os.path.abspath(self.path)) is self
             if owns_path:
                 del _OPEN[os.path.abspath(self.path)]
@@ -653,7 +657,7 @@ def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
 
 
 def _changed_pages_max(change: TableChange) -> int:
-    """The most LMDB pages that a change can touch. A large value takes less than twice its size in pages."""
+    """An upper bound on the LMDB pages that a change touches. A large value occupies less than twice its own size."""
     value_bytes = sum(map(len, map(_value_of, change.puts)))
     return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // min(PAGE_SIZES)
 
