@@ -70,8 +70,8 @@ class Site:
 
     def mend(self):
         struck, self.struck = self.struck, None
+        self.network.heal()  # also what a failed test has cut by itself
         if struck is not None:
-            self.network.heal()
             struck.wait_ready(60)
 
     def end_processes(self):
