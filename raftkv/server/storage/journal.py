@@ -402,7 +402,7 @@ class WalJournal:
                 self._quick_syncs = 0
                 self._quick_syncs_needed = min(2 * self._quick_syncs_needed, QUICK_SYNCS_MAX)
                 log.warning(
-                    "an fsync of the log blocked this member for %.1f s: syncing in a thread from now on", seconds
+                    "an fsync of the log blocked this member for %.1f s: syncing in a thread while it is slow", seconds
                 )
         if self._disk_full:
             self._disk_full = False
