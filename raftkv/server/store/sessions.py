@@ -17,7 +17,8 @@ from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import FAILED, Answer
 from raftkv.wire.settings import Settings
 
-SMALL_ANSWER_BYTES: Final = 64  # answers up to this size contain no keys and values, and are never dropped
+# Answers up to this size contain no keys or values. A session keeps them even when it is over its size limit.
+SMALL_ANSWER_BYTES: Final = 64
 FAILURE_BYTES: Final = 256  # An error answer counts as this many bytes, whatever its real size (see `answer_bytes`).
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
@@ -44,7 +45,8 @@ class StoredSession:
         self.ack_below = 0
         self.deadline_ms: Milliseconds = 0
         self.answers: dict[int, Answer | None] = {}
-        self.large: dict[int, int] = {}  # size of each answer that may be dropped, oldest first
+        # The size of each large answer by sequence number, oldest first. Only these answers are dropped to save space.
+        self.large: dict[int, int] = {}
         self.answer_bytes = 0  # The sum of the sizes in `large`.
 
     def acknowledge(self, ack_below: int) -> None:
@@ -71,7 +73,10 @@ class StoredSession:
         self.ack_below = ack_below
 
     def keep(self, sequence: int, answer: Answer, settings: Settings) -> None:
-        """Keep the answer to a write. Above the size limit, the oldest large answers are dropped and marked as None."""
+        """Store the answer to a write, so that a retry gets the same answer.
+
+        If the session's answers exceed their size limit, the oldest large ones are replaced by None.
+        """
         answers = self.answers
         assert sequence not in answers, "a write is answered once"
         # Hot path: nearly all answers have three items and no nested list. They are small, so they are not measured.
@@ -106,7 +111,7 @@ class StoredSession:
         return len(sequences) == 1 or len(set(sequences)) == len(sequences)
 
     def keep_small(self, sequences: list[int], answers: list[Answer]) -> None:
-        """Keep the answers to new writes. Each answer must have at most SMALL_ANSWER_BYTES."""
+        """Store the answers to several new writes, for retries. Each answer must have at most SMALL_ANSWER_BYTES."""
         kept = self.answers
         for sequence, answer in zip(sequences, answers, strict=True):
             kept[sequence] = answer
@@ -204,7 +209,7 @@ def load_sessions(keyspace: Keyspace) -> Sessions:
 
 
 def pack_sessions(changed: list[tuple[bytes, SessionState]]) -> Iterator[Item]:
-    """The records of the table SESSIONS."""
+    """Serialize the changed sessions as records for the table SESSIONS."""
     for session_id, state in changed:
         yield session_id, _pack(state)
 

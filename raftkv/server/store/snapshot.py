@@ -172,7 +172,7 @@ class SnapshotReceiver:
         Path(self.path).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close the file but keep it, so that the next process can continue."""
+        """Close the partly received file but keep it, so that the transfer can resume after a restart."""
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
@@ -237,11 +237,11 @@ def install(received_path: str, store_path: str, disk: InstallDisk | None = None
 
 
 def replace(copy: LmdbKeyspace, store_path: str, disk: InstallDisk | None = None) -> None:
-    """Rename an open, durable copy of the store to the store's path.
+    """Rename an open, durable copy of the store to the store's path, which switches the stores atomically.
 
-    The old store's file is unlinked by this, but stays open and usable. As in `install`, a single rename switches the
-    stores. `copy.path` shows whether that rename has happened. LMDB's lock file is renamed too, because other processes
-    that open the store must share it. Raises NoSpace or DiskFailure.
+    The old store's file is unlinked, but stays open and usable. After an error, `copy.path` shows whether the rename
+    has happened. LMDB's lock file is renamed too, because other processes that open the store must share it. Raises
+    NoSpace or DiskFailure.
     """
     copy_path = copy.path
     try:

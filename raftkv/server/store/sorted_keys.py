@@ -10,7 +10,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final, Iterator
 
-BLOCK_KEYS_MAX = 1_024  # a longer block is halved
+BLOCK_KEYS_MAX = 1_024  # A block with more keys than this is split in two.
 
 _last: Final = itemgetter(-1)
 _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))

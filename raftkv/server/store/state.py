@@ -74,7 +74,10 @@ class State:
         return user_and_tenant(self, command)
 
     def change_cluster(self) -> None:
-        """Note a change of the cluster record: mark it for the commit, add it to the digest, and adopt its settings."""
+        """Call this after changing the cluster record (members, settings and so on).
+
+        The record is then written by the next commit and added to the store's checksum, and its settings take effect.
+        """
         self.cluster_changed = True
         self.effects.append(self.cluster.pack())
         self._adopt_settings()

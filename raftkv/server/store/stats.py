@@ -1,4 +1,4 @@
-"""Counters for metrics. No decision depends on them."""
+"""The store's counters. They are only reported as metrics, and never affect the store's behavior."""
 
 from dataclasses import dataclass
 
@@ -13,7 +13,7 @@ class StoreStats:
     puts: int = 0
     deletes: int = 0
     txns: int = 0
-    ranges: int = 0  # including reads of single keys, but not ranges inside transactions
+    ranges: int = 0  # Counts range reads and reads of single keys, but not reads inside transactions.
     leases_granted: int = 0
-    leases_revoked: int = 0  # including those that expired
+    leases_revoked: int = 0  # Expired leases count as revoked too.
     leases_expired: int = 0

@@ -57,8 +57,9 @@ _RELEASED_PER_ENTRY: Final = 1024
 # New keys in the active overlay (the in-memory layer of uncommitted changes) are sorted once there are this many. That
 # takes about a millisecond.
 _UNSORTED_MAX = 4096
-# Apply yields to the event loop after changing `keys_per_step` keys. Passing events to the watches is faster, so up to
-# _STEPS_AT_END * `keys_per_step` events are passed without yielding. Most entries therefore never yield.
+# Applying an entry yields to the event loop after every `keys_per_step` changed keys. Passing the entry's events to the
+# watches is faster, so that phase yields only if more than this many times `keys_per_step` events are left. Most
+# entries therefore never yield.
 _STEPS_AT_END: Final = 4
 _SESSION_ITEMS: Final = 64  # Freeing a session's memory takes as long as freeing this many key-value records.
 
@@ -133,7 +134,7 @@ class Store:
             self._watches = None
         self.keyspace.close()
 
-    # Replacing another store.
+    # Taking over from another Store object, and freeing a closed one.
 
     def replace(self, other: "Store") -> None:
         """Take over from `other`, which has applied the same entries.
@@ -166,7 +167,7 @@ class Store:
                 return False
         return state.sessions.release(1 + items_max // _SESSION_ITEMS) and mvcc.leases.release(items_max)
 
-    # Position in the log.
+    # Progress and size of the store: log index, revision, clock, and bytes in memory and on disk.
 
     @property
     def durable_applied_index(self) -> Index:
@@ -175,7 +176,7 @@ class Store:
 
     @property
     def clock_ms(self) -> Milliseconds:
-        """The replicated time of the last applied batch."""
+        """The replicated clock: the latest time recorded in any applied batch of writes."""
         return self._state.clock_ms
 
     @property
@@ -204,7 +205,10 @@ class Store:
 
     @property
     def overlay_bytes(self) -> int:
-        """The size of the in-memory changes that no commit has taken yet. A commit is due at limits.commit_bytes."""
+        """The size of the in-memory changes that are not yet being written to disk.
+
+        When it reaches limits.commit_bytes, a commit to disk is due.
+        """
         return self._mvcc.active.size_bytes
 
     @property
@@ -224,11 +228,11 @@ class Store:
             self.keyspace.used_bytes() + self._mvcc.active.growth_bytes + (0 if frozen is None else frozen.growth_bytes)
         )
 
-    # The cluster.
+    # The cluster's replicated state: identity, members, and the deadlines of sessions and pools.
 
     @property
     def cluster_id(self) -> int:
-        """0 until the cluster is created."""
+        """The cluster's id, or 0 until the cluster is created."""
         return self._state.cluster.cluster_id
 
     @property
@@ -255,7 +259,7 @@ class Store:
 
     @property
     def cluster(self) -> Cluster:
-        """Identity, members and alarms. Read-only for callers."""
+        """The cluster's identity, members and alarms. Callers must not change the object."""
         return self._state.cluster
 
     def is_removed(self, node_id: NodeId) -> bool:
@@ -294,7 +298,7 @@ class Store:
         known = self.auth.users.get(user or "")
         return request.tenant not in ("", user) and (known is None or request.tenant not in known.roles)
 
-    # Writes.
+    # Applying log entries.
 
     def apply(self, entry: Entry) -> list[list[Answer]]:
         """Apply one committed entry. Returns one list of answers per write group (the writes of one connection).
@@ -354,7 +358,7 @@ class Store:
         return answers
 
     def _finish_entry(self, entry: Entry) -> Steps[None]:
-        """Send the events of one entry to the watches, and add its effects to the digest."""
+        """Send the events of one entry to the watches, and add all its changes to the store's checksum (`digest`)."""
         state, mvcc = self._state, self._mvcc
         events, digest = mvcc.events, self.digest
         start = 0
@@ -389,7 +393,7 @@ class Store:
             self._retired.popleft()
         return not self._retired
 
-    # Reads.
+    # Answering reads.
 
     def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
         """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`.
@@ -505,7 +509,7 @@ class Store:
         return read_events(self._mvcc, position, events_max, bytes_max)
 
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
-        """The last events of a key: see `Mvcc.events_of`."""
+        """A key's latest uncompacted events, newest first, as (revision, record). The record is None for a deletion."""
         return self._mvcc.events_of(key, events_max)
 
     def content_hash(self, revision: Revision) -> ContentHash:
@@ -526,15 +530,15 @@ class Store:
         """
         return behind_new_keys(self._mvcc, revision, place, created_after)
 
-    # Commit.
+    # Committing the applied changes to disk.
 
     def start_commit(self) -> CommitJob | None:
-        """Freeze everything applied since the last commit.
+        """Start writing to disk everything that was applied since the last commit.
 
-        Returns a job for the commit thread, or None if there is nothing to commit.
+        Returns a job for the commit thread. A job that failed for lack of disk space is returned again.
 
-        The result is also None while an entry is partly applied, and until the previous job has been passed to
-        `finish_commit`. A job that found no disk space is returned again.
+        Returns None if there is nothing to commit, if an entry is partly applied, or if the previous job has not been
+        passed to `finish_commit` yet.
         """
         if self._job is not None or self._steps is not None:
             return None

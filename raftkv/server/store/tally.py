@@ -21,9 +21,10 @@ def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
 
 
 def is_over_last_share(own: int, free: int, limit: int) -> bool:
-    """Whether at most LAST_PERCENT percent of a limit are free, and this holder uses too much to get more.
+    """Whether a limit is nearly exhausted (at most LAST_PERCENT percent free) and this holder may take no more.
 
-    Without this rule, three holders could exhaust the limit, by each taking SHARE_PERCENT of what is left.
+    A holder's share then drops from SHARE_PERCENT to LAST_SHARE_PERCENT. Otherwise three holders could exhaust the
+    limit, by each taking SHARE_PERCENT of what is left.
     """
     return 100 * free <= LAST_PERCENT * limit and is_over_share(own, free, LAST_SHARE_PERCENT)
 

@@ -19,7 +19,7 @@ LOGIN: Final = "login"
 TEXT_LETTERS_MAX: Final = 256
 DETAIL_LETTERS_MAX: Final = 2048
 PERIOD_S: Final = 60.0
-REFUSALS_MAX: Final = 100  # The most refusals that are listed in one period.
+REFUSALS_MAX: Final = 100  # At most this many refused requests are logged individually per PERIOD_S.
 REFUSALS_PER_SOURCE_MAX: Final = 20
 SOURCES_COUNTED_MAX: Final = 1024
 SOURCES_NAMED_MAX: Final = 10
@@ -42,7 +42,7 @@ def record(
 
 
 def end_periods() -> None:
-    """Write the counts of the refusals that were not listed. Call it before the process exits."""
+    """Log how many refused requests the rate limit has kept out of the audit log. Call it before the process exits."""
     _logins.end_period()
     _others.end_period()
 

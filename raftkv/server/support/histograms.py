@@ -1,4 +1,4 @@
-"""Histograms of durations, and a member's counters. Where etcd measures the same, the buckets are etcd's."""
+"""Histograms of durations, and a member's counters. A metric that etcd also has uses etcd's buckets."""
 
 import time
 from bisect import bisect_left
@@ -8,7 +8,8 @@ DISK_BUCKETS: Final = tuple(0.001 * 2**power for power in range(14))  # as in et
 ROUND_TRIP_BUCKETS: Final = tuple(0.0001 * 2**power for power in range(16))  # as in etcd: 0.1 ms to 3.3 s
 COPY_BUCKETS: Final = tuple(0.01 * 2**power for power in range(17))  # as in etcd: 10 ms to 11 min
 DEFRAGMENT_BUCKETS: Final = tuple(0.1 * 2**power for power in range(13))  # as in etcd: 0.1 s to 7 min
-SLOW_APPLY_SECONDS: Final = 0.1  # etcd's threshold. It must be one of APPLY_BUCKETS.
+# An apply counts as slow above this time, as in etcd. The value must be one of APPLY_BUCKETS.
+SLOW_APPLY_SECONDS: Final = 0.1
 APPLY_BUCKETS: Final[tuple[float, ...]] = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 _Result = TypeVar("_Result")
@@ -51,7 +52,7 @@ class Histogram:
 
 
 class RecentMaximum:
-    """The largest value of this minute and the last one.
+    """The largest value observed in the current minute or the previous one.
 
     Reading the value does not reset it, so any number of programs can scrape the metrics.
     """
@@ -95,7 +96,7 @@ class Timings:
 
 
 class Counters:
-    """What the replica loop, the log and the store measure."""
+    """The metrics that the replica loop, the log and the store record."""
 
     def __init__(self) -> None:
         self.leader_changes = 0

@@ -23,7 +23,7 @@ log = logging.getLogger("raftkv.logs")
 
 
 class TextFormatter(logging.Formatter):
-    """2026-01-31T12:00:00.123Z info n1 raftkv.loop: text"""
+    """Formats a record as text, for example `2026-01-31T12:00:00.123Z info n1 raftkv.loop: text`."""
 
     def __init__(self, member_name: str) -> None:
         super().__init__()

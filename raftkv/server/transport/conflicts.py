@@ -19,10 +19,10 @@ logger = logging.getLogger("raftkv.transport.conflicts")
 # A conflict is reported for this long after it was last seen. A conflict that persists is seen again within this time,
 # because the other process reconnects or is restarted.
 FOREIGN_SECONDS: Final = 30.0
-# A member's new connection replaces its old one. If the replaced side (same Origin) reconnects within this time, two
-# processes are running as that member. The time is longer than the longest reconnect backoff, so a second process
-# always reconnects in time. A single process that changes its address needs longer than this to notice the broken
-# connection and reconnect (LinkSettings), so it is not mistaken for two.
+# A member's new connection displaces its old one. If the displaced connection's Origin (host and peer address) connects
+# again within this time, two processes are running as that member. A second process always reconnects in time, because
+# the longest backoff is shorter. A single process that changes its address is not mistaken for two: it needs longer
+# than this to notice the broken connection and reconnect (LinkSettings).
 RETURN_SECONDS: Final = 2.0
 
 
@@ -90,7 +90,7 @@ class Conflicts:
             self._note_turn(hello, origin)
         if connected is None or connected == origin:
             if connected is None and self._copies.get(node_id, (origin, ""))[0] == origin:
-                # No process is connected as this member, so a duplicate process has ended. Forget the conflict.
+                # The member has no open connection, so at most one process still runs as it. Forget any conflict.
                 self._copies.pop(node_id, None)
                 self._displaced.pop(node_id, None)
             return None

@@ -83,7 +83,7 @@ class Forward:
 
 @dataclass(slots=True)
 class ForwardAnswer:
-    """The answer to the Forward with this `request_id`; source and target are those of this message."""
+    """The answer to the Forward with the same `request_id`. `source` is the member that answers."""
 
     request_id: int
     source: NodeId

@@ -45,7 +45,8 @@ def read_refusal(frame: Refusal) -> Refused:
     """The inverse of Refused.frame, also for a peer that sends no code."""
     code, _, message = frame.reason.partition(": ")
     if code.isidentifier():
-        # The prefix must be a code. Old peers send no code, but their messages never begin with one word and a colon.
+        # A single word before the colon is a refusal code. Old peers send no code, but their messages never begin that
+        # way.
         return Refused(code, message)
     message = frame.reason
     for code in (REMOVED, FOUNDED):
@@ -66,7 +67,7 @@ class PeerEvents(Protocol):
     """Callbacks of a PeerTransport's owner. They are never called from within the transport's own methods."""
 
     def on_messages(self, messages: list[RoutedMessage]) -> None:
-        """All messages of one socket read, in order, from one peer; source and target are checked."""
+        """Receive one peer's messages from one socket read, in order. Their source and target are already verified."""
         ...
 
     def on_peer_reset(self, node_id: NodeId) -> None:
@@ -74,7 +75,7 @@ class PeerEvents(Protocol):
         ...
 
     def on_peer_stopping(self, node_id: NodeId) -> None:
-        """The peer has announced that it stops. It still answers for a moment."""
+        """The peer has announced that it is shutting down. It still answers messages for a moment."""
         ...
 
     def on_peer_started(self, node_id: NodeId) -> None:
@@ -100,7 +101,7 @@ class Identity:
     name: str
     incarnation: int
     version: str
-    address: str = ""  # where it listens for peers
+    address: str = ""  # The address at which this member listens for peers.
 
     def __post_init__(self) -> None:
         assert self.node_id != NO_NODE, "0 is not a member id"

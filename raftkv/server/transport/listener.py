@@ -45,7 +45,7 @@ _OF_HANDSHAKE: Final = (Hello, Refusal)
 
 
 class ListenerOwner(Protocol):
-    """What the listener needs from its transport."""
+    """The attributes and callbacks that the listener needs from the PeerTransport that owns it."""
 
     identity: Identity
     limits: Limits
@@ -91,7 +91,7 @@ class Listener:
         return bound_address(self._servers[0])
 
     async def close(self) -> None:
-        """Stop listening and close every connection; none of them is reported as reset."""
+        """Stop listening and close every connection. These closes are not reported as peer failures (resets)."""
         for server in self._servers:
             server.close()
         if self._handshakes is not None:
@@ -270,8 +270,8 @@ class IncomingConnection(asyncio.Protocol):
         self._disarm()
         self._transport = None
         self.lost.set_result(None)
-        # A reset (an unannounced close by the peer) triggers fast failover. A TCP timeout is not reported as one,
-        # because it takes longer than the election timeout.
+        # A reset (the peer closed without a Goodbye) triggers fast failover. A TCP timeout does not count as a reset:
+        # it takes longer than the election timeout, so it could not speed up the failover.
         reset = not self._ended_on_purpose and (exc is None or isinstance(exc, ConnectionError))
         self._listener.on_connection_lost(self, reset)
 

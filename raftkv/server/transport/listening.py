@@ -125,7 +125,7 @@ def accept_all(descriptor: int) -> list[socket.socket]:
         while True:
             try:
                 sock, _ = listening.accept()
-            except OSError:  # BlockingIOError: there are no more
+            except OSError:  # BlockingIOError means that no more connections are pending.
                 return accepted
             sock.setblocking(False)
             accepted.append(sock)

@@ -98,7 +98,7 @@ class Link:
         """The peer's name and address, for log messages."""
         return f"{self.name} at {self.statistics.address}" if self.name else self.statistics.address
 
-    # Sending.
+    # Sending messages to the peer.
 
     def queue(self, message: RoutedMessage, entries: PackedEntries) -> bool:
         """Queue the message for the next flush. False: it was dropped."""
@@ -149,7 +149,7 @@ class Link:
             self.flush()
             write_now(connection.transport, connection.descriptor, encode_frame([Goodbye(self.identity.node_id)]))
 
-    # Connecting.
+    # Connecting and reconnecting to the peer.
 
     def wake(self) -> None:
         """The peer has connected to this member, so it is reachable: end the backoff."""
@@ -226,8 +226,8 @@ class Link:
             sock.close()
             raise
         if cancellation is not None:
-            # Make the task `starting` fail by aborting its handshake. Cancelling the task could leave its transport
-            # open.
+            # The connection attempt was cancelled. End the TLS handshake (the task `starting`) by making it fail,
+            # because cancelling that task could leave its transport open.
             abort_handshake(sock)
             await asyncio.wait([starting])
             if starting.cancelled() or starting.exception() is not None:
@@ -391,7 +391,7 @@ class LinkConnection(asyncio.Protocol):
             self.transport.abort()
 
     def send_close(self, node_id: NodeId) -> None:
-        """Send a Goodbye and close, so that the peer does not take it for a crash."""
+        """Send a Goodbye and close the connection. The Goodbye tells the peer that this member has not crashed."""
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(encode_frame([Goodbye(node_id)]))
             self.transport.close()
@@ -400,7 +400,7 @@ class LinkConnection(asyncio.Protocol):
         sock = self.transport.get_extra_info("socket") if self.transport is not None else None
         return None if sock is None else round_trip_seconds(sock)
 
-    # asyncio.Protocol.
+    # The callbacks of asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Cast instead of using isinstance: uvloop's transports do not derive from asyncio.Transport.
@@ -568,7 +568,8 @@ class PeerTransport:
 
         Those that cannot be queued are dropped, and their peer is reported as unreachable.
         """
-        links, entries = self._links, PackedEntries()  # encoded once for all peers
+        # `entries` caches the encoded log entries, so that they are encoded once for all peers.
+        links, entries = self._links, PackedEntries()
         all_queued = True
         for message in messages:
             link = links.get(message.target)
@@ -655,7 +656,7 @@ class PeerTransport:
             for node_id in dropped_to:
                 self._events.on_peer_unreachable(node_id)
 
-    # From the links.
+    # Callbacks from the outgoing links.
 
     def on_link_up(self, node_id: NodeId) -> None:
         if not self._closed:
@@ -665,7 +666,7 @@ class PeerTransport:
         if not self._closed:
             self._events.on_peer_unreachable(node_id)
 
-    # From the listener.
+    # Callbacks from the listener, about incoming connections.
 
     def on_incoming_messages(self, node_id: NodeId, messages: list[RoutedMessage], received_bytes: int) -> None:
         link = self._links.get(node_id)

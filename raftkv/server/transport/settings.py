@@ -23,7 +23,8 @@ class LinkSettings:
     backoff_ms_max: Milliseconds = 1_000
     # A connection is aborted if sending makes no progress for this long, for example because the peer does not read.
     stall_timeout_ms: Milliseconds = 3_000
-    unauthenticated_connections_max: int = 64  # Further connections are accepted and closed at once.
+    # At most this many incoming connections may be in their handshake. Further ones are closed at once.
+    unauthenticated_connections_max: int = 64
     # While the write buffer exceeds this size, messages wait in the link's queue (limits.peer_send_queue_bytes_max).
     write_buffer_bytes_high: int = 1 * MIB
 

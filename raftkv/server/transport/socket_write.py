@@ -24,7 +24,7 @@ def write_now(transport: asyncio.Transport, descriptor: int, data: bytes) -> Non
     if descriptor >= 0 and not transport.is_closing() and not transport.get_write_buffer_size():
         try:
             sent = os.write(descriptor, data)
-        except OSError:  # would block, or failed: the transport handles both
+        except OSError:  # The write would block or has failed. `transport.write` below handles both cases.
             sent = 0
         if sent == len(data):
             return

@@ -117,7 +117,8 @@ class TlsContexts:
             self._check_expiry()
         stamp = self._stamp_now()
         if stamp == self._stamp:
-            # The files on disk are the loaded ones. Clear any error, as a failed replacement may have been undone.
+            # The files on disk are the ones in use. Clear any reload error: the operator may have put the old files
+            # back after a failed reload.
             self.reload_error, self._failed_stamp = "", []
             return
         if stamp == self._failed_stamp and now < self._retry_at:
@@ -128,7 +129,8 @@ class TlsContexts:
             # members may use another CA file. So the new certificates are rejected only if the current ones pass the
             # same check. In particular, expired certificates are always replaced.
             if (reason := self._refusal(loaded)) is not None and self._refusal(self._loaded) is None:
-                self._retry_at = now + REFUSED_RETRY_S  # the certificate may not be valid yet
+                # Retry later: the certificate's validity may not have begun yet.
+                self._retry_at = now + REFUSED_RETRY_S
                 raise ConfigError(reason)
         except ConfigError as error:
             # The error may be temporary, so the load is retried even if the files look unchanged. An operator may have
@@ -177,7 +179,8 @@ class TlsContexts:
         files = self.files
         for context in (server, client):
             context.minimum_version = ssl.TLSVersion.TLSv1_2
-            # Resumed sessions skip the certificate check: an expired certificate would be accepted for hours.
+            # Disable session tickets. A resumed session skips the certificate check, so an expired certificate would be
+            # accepted for hours.
             context.options |= ssl.OP_NO_TICKET
             _load_own(context, files)
             if files.ca_file is not None:
@@ -262,7 +265,7 @@ def describe_tls_error(error: Exception) -> str:
     return text or type(error).__name__
 
 
-# Names in certificates.
+# Reading the names in a certificate, and matching them against a host.
 
 
 def names_of(transport: asyncio.BaseTransport) -> tuple[str, list[str]]:
@@ -283,14 +286,14 @@ def names_in(certificate: dict[str, Any]) -> tuple[str, list[str]]:
 
 
 def common_name_of(transport: asyncio.BaseTransport | None) -> str:
-    """The user that a client's certificate names; "" if it has shown none, or the connection is closed."""
+    """The user name in a client's certificate; "" without a certificate, or if the connection is closed."""
     return "" if transport is None else names_of(transport)[0]
 
 
 def matches_host(host: str, names: Sequence[str]) -> bool:
     """Whether one of the names matches the host; `*.` matches one label (RFC 6125, 6.4.3)."""
     address = _address(host)
-    if address is not None:  # an IPv6 address has many spellings
+    if address is not None:  # Compare parsed addresses, because one IPv6 address has many spellings.
         return address in map(_address, names)
     wanted = host.lower().rstrip(".")
     for name in names:
@@ -319,7 +322,7 @@ def abort_handshake(sock: socket.socket) -> None:
         pass  # the other side has closed it already
 
 
-# Incoming connections.
+# The TLS handshakes of incoming connections.
 
 
 class TlsHandshakes:
@@ -343,7 +346,7 @@ class TlsHandshakes:
         self._make = make
         self._handshakes_max = handshakes_max
         self._on_refused = on_refused  # called with the reason and the remote address
-        self.running: dict[asyncio.Task[None], socket.socket] = {}  # the oldest first
+        self.running: dict[asyncio.Task[None], socket.socket] = {}  # The handshakes in progress, oldest first.
         # These handshakes were aborted on purpose, so they are not logged.
         self._aborted: set[asyncio.Task[None]] = set()
 

@@ -69,7 +69,7 @@ class Pools:
         self._mark_changed(REQUEST_RECORD + request_id.encode())
 
     def sync(self, events: Sequence[bytes]) -> None:
-        """Process the changes that other commands have made to the keys of requests."""
+        """Update the requests whose keys were deleted or overwritten by other commands, such as a lease revocation."""
         requests = self.requests
         for record in events[self.seen :]:
             key = key_of(record)
@@ -96,7 +96,7 @@ class Pools:
         return effects
 
     def take_changes(self) -> TableChange:
-        """The changes of table META since the last call, for the commit."""
+        """The records of pools and requests that have changed since the last call, to be written to the table META."""
         puts: list[Item] = []
         deletes: list[bytes] = []
         for name in sorted(self._changed):
@@ -137,7 +137,7 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
     for request in loaded.requests.values():
         loaded.counts.set(request)
     loaded.requests.advance(clock_ms)
-    # The indexes are built now, so that the first decision is as fast as later ones.
+    # Build the indexes now, so that the scheduler's first run is as fast as later ones.
     for line in loaded.requests.lines.values():
         line.refresh(loaded.requests.able(), loaded.requests.waiting)
     loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)

@@ -55,9 +55,10 @@ def read_pools(
 
 
 class QueueCursor:
-    """A snapshot of a queue, whose rows are built in steps. Raises PoolNotFound.
+    """A listing of a pool's queue, built a few rows at a time. Raises PoolNotFound.
 
-    The records of pools and requests are replaced, never changed in place, so later entries do not affect the snapshot.
+    It shows the queue as it was when the cursor was created. Later log entries cannot affect it, because they replace
+    the records of pools and requests instead of changing them in place.
     """
 
     def __init__(

@@ -28,7 +28,8 @@ class Requests:
         self.lines: dict[str, Line] = {name: Line(name, pool) for name, pool in pools.items()}
         self.unsettled: set[str] = set()
         self.settled_by_teams_rules = False
-        # The waiting requests, by their bit position in sets of requests (`Bits`).
+        # The waiting requests, by number. A set of requests is an integer (`Bits`), and the number is the request's bit
+        # in it.
         self.waiting: dict[int, Request] = {}
         self.number_of: dict[str, int] = {}
         self.by_age = Ladder()
@@ -109,7 +110,7 @@ class Requests:
         for linked in [name, *line.links]:
             self.lines[linked].stale.update(self.lines[linked].tenants)
 
-    # For the scheduler.
+    # Queries and updates that the scheduler uses.
 
     def advance(self, now_ms: Milliseconds) -> None:
         """Mark a request as eligible if its weight (priority) has grown to the minimum for a grant by `now_ms`."""
@@ -133,7 +134,7 @@ class Requests:
         return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
 
     def end_ms(self, grant: Request) -> Milliseconds:
-        """When a grant with a run limit must end."""
+        """The time by which a granted request must end. The request must have a run limit (`max_run_ms`)."""
         return self._ends_ms[grant.id]
 
     def linked(self, name: str) -> list[Line]:
@@ -150,8 +151,8 @@ class Requests:
     def lane(self, request: Request) -> Line:
         """The pool whose settings decide a request's position in the queue.
 
-        Of the request's pools that use fair sharing (`Pool.share`), it is the first by name. If none uses it, it is the
-        first by name of all the request's pools.
+        If the request wants several pools, those with fair sharing (`Pool.share`) are preferred. Ties go to the first
+        pool by name.
         """
         shared = [name for name in request.demand if self.pools[name].share]
         return self.lines[min(shared) if shared else main_pool(request)]
@@ -173,7 +174,7 @@ class Requests:
             for name in request.demand:
                 self.lines[name].expect_end(request, ends_ms, -1)
 
-    # Deadlines.
+    # The deadlines of requests, such as their limits on waiting and running.
 
     def take_due(self, now_ms: Milliseconds) -> list[str]:
         """The ids of requests with a deadline that has passed, sorted. Each deadline is returned once."""
@@ -201,7 +202,7 @@ class Requests:
         ]
         heapify(self._deadlines)
 
-    # Maintaining the indexes.
+    # Adding requests to the indexes, and removing them.
 
     def _arrange(self, request: Request) -> None:
         for when_ms in deadlines_ms(request, self.pools, request.submitted_ms):

@@ -51,12 +51,13 @@ from raftkv.wire.versions import TEAMS_FORMAT
 # A request may not use the spare amount of a resource once this many blocked requests ahead of it want that resource
 # (rule 6 above). Changing the number needs a new store format, because all members must make the same grants.
 BACKFILL_DEPTH = 16
-# A request weight (priority) of 0.001 in the unit of the queue's sort keys, which hold weight * HOUR_MS.
+# The queue's sort keys store a request's weight (priority) multiplied by HOUR_MS. This is a weight of 0.001, scaled in
+# the same way.
 _MILLI_POINT: Final = HOUR_MS // MILLI
 
 
 class Reason(NamedTuple):
-    """Why a request waits. `details` are plain values for clients."""
+    """Why a pool request is still waiting. `details` holds plain values that are sent to the client."""
 
     kind: str
     details: dict[str, Any]
@@ -72,7 +73,7 @@ class _Blocked:
         # back as a whole: its only entry is the first blocked request, with an empty set of machines.
         self.heads: list[tuple[Request, Bits]] = []
         self.kept: Bits = 0  # All machines that are held back for the requests in `heads`.
-        # The total that the blocked requests want. It is used only in a pool without machines.
+        # The total amount of each resource that the blocked requests want. Only a pool without machines uses it.
         self.wanted: Amounts = {}
         self.counts: dict[str, int] = {}  # How many blocked requests want each resource.
 
@@ -133,9 +134,9 @@ class Decision:
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
                 self._narrow()
-        # `is_settled` means that the passing of time alone cannot lead to a grant. Waiting never helps a request to
-        # finish before a blocked one starts (backfill). But time can reorder the queue: priorities grow with age, at
-        # rates that may differ between pools, and the oldest store format rounds them.
+        # The decision is settled if the passing of time alone cannot lead to a grant. Time cannot enable a backfill,
+        # because a request that starts later also ends later. But time can reorder the queue: priorities grow with age,
+        # at rates that may differ between pools, and the oldest store format rounds them.
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
@@ -146,8 +147,8 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
-        # The loop above has undone this decision's grants. Recompute the quota state and the fair shares too, because
-        # reads must report them without those grants.
+        # The loop above has undone this decision's grants. Recompute which requests are over quota, and the tenants'
+        # fair shares, because reads must report the state without those grants.
         if self._explains and self.granted:
             self._able = self.requests.able()
             self._stopped()
@@ -168,7 +169,7 @@ class Decision:
             stopped |= line.over_quota | line.held if self.has_teams else line.over_quota
         return stopped
 
-    # The order.
+    # The order in which waiting requests are examined.
 
     def turn(self, line: Line, place: Item, share: int) -> Item:
         """The sort key that orders requests across pools. `place` is the request's sort key within the pool `line`."""
@@ -179,9 +180,10 @@ class Decision:
         return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
     def before(self, line: Line, turn: Item) -> Bits:
-        """The requests that come before the sort key `turn`, if nothing is granted.
+        """The waiting requests that sort before the key `turn`, assuming that nothing is granted.
 
-        Each request is ordered by just one of its pools. Only those that the pool `line` orders are included.
+        A request may want several pools, but only one of them decides its position in the queue. The result has only
+        the requests for which that pool is `line`.
         """
         primary, share, secondary, *age = turn
         grown = line.slope * self.now_ms
@@ -222,7 +224,7 @@ class Decision:
             place = line.order.first(among & line.shares.below((share + 1,)))
         return self.turn(line, place, share)
 
-    # Examining one request.
+    # Granting or blocking one waiting request.
 
     def _take_turn(self, request: Request, number: int) -> bool:
         """Grant a request, or hold back resources for it.
@@ -248,9 +250,9 @@ class Decision:
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
         self._blocked_count += 1
-        # `_narrow` prunes the requests that are still to be examined, but costs more than examining one. It rarely
-        # prunes anything if this request has only reduced the spare resources that later requests may use. In that case
-        # `_narrow` runs for at most every eighth blocked request.
+        # The result tells the caller whether to prune the remaining requests (`_narrow`), which costs more than
+        # examining one. If this request has only reduced a pool's spare resources, pruning rarely removes anything. In
+        # that case it is done for at most every eighth blocked request.
         return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
     def _fits(self, request: Request) -> bool:
@@ -267,14 +269,17 @@ class Decision:
         return line.pool.capacity.get(resource, 0) - line.used.get(resource, 0)
 
     def _spare(self, line: Line, resource: str) -> int:
-        """What is free in a pool without machines and not wanted by a blocked request."""
+        """The free amount of a resource, minus what the blocked requests want. Only for a pool without machines."""
         blocked = self._blocked[line.name]
         if self.has_teams and blocked.counts.get(resource, 0) >= BACKFILL_DEPTH:
             return 0
         return self.free(line, resource) - blocked.wanted.get(resource, 0)
 
     def _find_room(self, request: Request, lines: list[Line]) -> dict[str, str] | None:
-        """The machines for a request that fits, by pool. None if granting it would delay a blocked request."""
+        """Choose a machine for the request in each of its pools that has machines. The request must fit what is free.
+
+        Returns None if granting it would delay a blocked request.
+        """
         chosen: dict[str, str] = {}
         ends_ms = self.now_ms + request.max_run_ms + grace_ms(request, self.requests.pools)
         for line in lines:
@@ -336,10 +341,10 @@ class Decision:
         self._hopeful &= ~stopped
 
     def _block(self, request: Request, line: Line) -> bool:
-        """Block a pool or its machines for a request.
+        """Hold back a pool, or some of its machines, for a request that cannot be granted now.
 
-        Returns True if the effect on later requests is small: an earlier request already blocks the pool, and this one
-        only reduces the spare resources that they may use, without exhausting any.
+        Returns True if this changes little for later requests: the pool was already blocked, and every spare resource
+        (free, and not wanted by a blocked request) still has some amount left for them.
         """
         wanted, blocked = request.demand[line.name], self._blocked[line.name]
         if line.pool.machines:
@@ -369,9 +374,9 @@ class Decision:
     # Skipping requests that cannot change the outcome.
 
     def _narrow(self) -> None:
-        """Prune `_open`: drop the requests that cannot be granted and would hold back no further resources.
+        """Prune `_open`, the requests that are still to be examined.
 
-        No later step of this decision can change that for a dropped request.
+        A request is dropped if this decision can no longer grant it, and blocking it would hold back nothing more.
         """
         hopeful = self._hopeful & self._open
         needed = 0
@@ -402,7 +407,7 @@ class Decision:
         self._open &= needed | hopeful
 
     def _grantable(self, line: Line, among: Bits) -> Bits:
-        """The requests that one pool could grant now."""
+        """The requests in `among` that the pool `line` could grant now, ignoring the other pools that they want."""
         blocked = self._blocked[line.name]
         heads = blocked.heads if line.pool.backfill else []
         if line.pool.machines:
@@ -429,7 +434,7 @@ class Decision:
         start_ms = self._start_ms(head) if self.has_teams else self._starts_ms.get(head.id, NEVER_MS)
         return among & self.requests.by_run.below((start_ms - self.now_ms + 1,))
 
-    # Reasons.
+    # Explaining why a request is still waiting.
 
     def reason(self, request: Request, *, with_figures: bool = True) -> Reason:
         """Why a request waits.
@@ -463,9 +468,10 @@ class Decision:
         return Reason(HEAD, self._shortage(request))
 
     def _first_heads(self, name: str) -> dict[int, Request]:
-        """For each waiting request of a pool, by number, the first blocked request that holds back what it needs.
+        """Map the number of each waiting request in a pool to the first blocked request that is in its way.
 
-        That is the whole pool or, in a pool with machines, a machine that the waiting request could get.
+        A blocked request is in the way if it holds back the whole pool, or a machine that the waiting request could
+        get.
         """
         if name not in self._heads_of:
             line, found = self.requests.lines[name], self._heads_of.setdefault(name, {})

@@ -64,10 +64,10 @@ class WatchHub:
         self._delivered_bytes = 0  # The bytes delivered in the current step.
         self.events_delivered = 0
 
-    # The store.
+    # Attaching the hub to a store, and receiving the store's events.
 
     def attach(self, mvcc: Mvcc, access: Access) -> None:
-        """Use this store.
+        """Start delivering the events of the store `mvcc`.
 
         If the store comes from a snapshot, watchers may have missed events. They read those from the store's history.
         """
@@ -82,12 +82,12 @@ class WatchHub:
         self.waits.attach(mvcc, access)
 
     def detach(self) -> None:
-        """The store is about to be closed."""
+        """Stop using the store, which is about to be closed. Watches and waits stay registered."""
         self._mvcc = None
         self.waits.detach()
 
     def switch_store(self, mvcc: Mvcc, access: Access) -> None:
-        """Switch to another store with the same state. Watches and waits continue without interruption."""
+        """Replace the attached store with one that holds the same data. Watches and waits are not interrupted."""
         assert self._mvcc is not None and mvcc.revision == self._mvcc.revision, "both stores have the same revision"
         self._mvcc, self._access, mvcc.stats = mvcc, access, self.stats
         self.waits.switch_store(mvcc, access)
@@ -98,7 +98,10 @@ class WatchHub:
         return bool(self.watchers or self.waits.pending)
 
     def feed(self, records: Sequence[bytes], *, more: bool = False) -> None:
-        """Queue the events of an applied entry, in order. With `more`, further events follow and delivery waits."""
+        """Queue the events of an applied entry, in order.
+
+        `more` means that the entry has further events. Nothing is delivered until those are queued too.
+        """
         mvcc = self._mvcc
         assert mvcc is not None, "a store is attached"
         if self.watchers:
@@ -211,7 +214,7 @@ class WatchHub:
         self._may_answer_progress = True
 
     def forget(self, sink: WatchSink) -> None:
-        """Drop the progress requests of a sink that is closed."""
+        """Drop the unanswered watch progress requests of a closed connection (`sink`)."""
         self._progress_requests.pop(sink, None)
 
     @property
@@ -225,10 +228,10 @@ class WatchHub:
 
     @property
     def lagging_count(self) -> int:
-        """The number of watches that read history."""
+        """The number of watches that are behind and are catching up from the store's history."""
         return len(self._lagging)
 
-    # Delivery.
+    # Delivering queued events to the watchers.
 
     @property
     def has_backlog(self) -> bool:
@@ -241,14 +244,15 @@ class WatchHub:
             return False
         if self._ready or self.dirty:
             return True
-        # Only the first few lagging watchers are checked. If their connections accept no events, the others still
-        # progress: `tick` calls `step` anyway, which moves the first watchers to the end.
+        # Only the first few lagging watchers are checked, so this may miss work for the others. They still make
+        # progress: `tick` calls `step` regardless of this result, and `step` rotates the list.
         return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
 
     def step(self) -> None:
         """Deliver queued events for a few milliseconds."""
         if not (self.watchers or self._progress_requests) or self._mvcc is None:
-            return  # This is the most common case, and it runs once per iteration of the event loop.
+            # Fast path: `step` is called in every iteration of the event loop, and usually there are no watches.
+            return
         if self._mvcc.is_applying:
             return  # a large entry has not reported all of its events yet
         if self.dirty:
@@ -329,10 +333,10 @@ class WatchHub:
             self._delivered_bytes += batch.size_bytes
             watcher.sink.on_events(watcher.tag, batch)
 
-    # Lagging watchers.
+    # Lagging watchers, which have fallen behind and read their events from the store's history.
 
     def _lag(self, watcher: Watcher) -> None:
-        """Let a watcher read history, from the first event that it has not received."""
+        """Mark a watcher as lagging: it will read from the store's history, starting at its first undelivered event."""
         if watcher in self._lagging:
             return
         watched = watcher.watched
@@ -349,7 +353,7 @@ class WatchHub:
     def _catch_up(self, mvcc: Mvcc) -> None:
         """Read some history for the watcher that is furthest behind. Other watchers that need it receive it too."""
         examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
-        for watcher in examined:  # move them to the end, so that the others are next
+        for watcher in examined:  # Rotate these watchers to the end, so that the next call examines the others.
             del self._lagging[watcher]
             self._lagging[watcher] = None
         self._cancel_compacted(mvcc, examined)
@@ -371,7 +375,7 @@ class WatchHub:
                         before = revision_of(record) - 1
                         event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
                     events.append(event)
-        within = 0  # The revision whose events continue after this slice, or 0.
+        within = 0  # If `records` ends in the middle of a revision, this is that revision. Otherwise it is 0.
         if following is not None and records and revision_of(records[-1]) == revision_of(following):
             within = revision_of(following)
         shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]] = {}
@@ -400,8 +404,8 @@ class WatchHub:
         continued = bool(own) and revision_of(own[0].events[0].record) == watcher.unfinished_revision
         batches = own
         if watcher.unfinished_revision and not continued and within != watcher.unfinished_revision:
-            # The last batch announced more events of its revision, but none of them is for this watcher. An empty batch
-            # tells the client that the revision is complete.
+            # The watcher's previous batch said that more events of the same revision would follow, but none of the
+            # remaining ones is for this watcher. An empty batch tells the client that the revision is complete.
             batches = [Batch((), more=False, with_prev=False, revision=watcher.unfinished_revision), *own]
             watcher.unfinished_revision = 0
         if own:
@@ -422,7 +426,7 @@ class WatchHub:
         self.cancel(watcher)
         watcher.sink.on_canceled(watcher.tag, error)
 
-    # Progress.
+    # Answering progress requests, which ask up to which revision a connection has received all events.
 
     def _has_all(self, watcher: Watcher) -> bool:
         return watcher not in self._lagging and watcher.cursor == watcher.watched.next_cursor

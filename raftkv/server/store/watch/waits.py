@@ -33,7 +33,7 @@ class WaitAnswer(list[Any]):
 
 
 class Condition:
-    """What one or more waits wait for."""
+    """The condition on a set of keys that a WAIT request waits for. Equal requests share one object."""
 
     __slots__ = ("_all", "_keys", "_revision", "_until", "command", "name", "records", "unmet", "waits")
 
@@ -46,7 +46,7 @@ class Condition:
         self.waits: dict[Wait, None] = {}
 
     def update(self, key: bytes, record: bytes | None) -> None:
-        """Set the newest record of one of its keys. None: the key does not exist."""
+        """Store the newest record of one of the condition's keys. `record` is None if the key does not exist."""
         self.records[key] = record
         if self._is_met(record):
             self.unmet.discard(key)
@@ -85,7 +85,7 @@ class Wait:
 
 
 class Waits:
-    """All waits of one member."""
+    """All unanswered WAIT requests of one member."""
 
     def __init__(self) -> None:
         self._mvcc: Mvcc | None = None
@@ -110,7 +110,7 @@ class Waits:
         return len(self.pending)
 
     def attach(self, mvcc: Mvcc, access: Access) -> None:
-        """Use this store. The conditions of all waits are checked again."""
+        """Start reading from the store `mvcc`, and check the conditions of all pending waits against it."""
         self._mvcc, self._access = mvcc, access
         self._touched = {}
         for condition in list(self._conditions.values()):
@@ -118,11 +118,11 @@ class Waits:
             self._answer_satisfied({condition: None}, mvcc.revision)
 
     def detach(self) -> None:
-        """The store is about to be closed."""
+        """Stop using the store, which is about to be closed. The waits stay pending."""
         self._mvcc = None
 
     def switch_store(self, mvcc: Mvcc, access: Access) -> None:
-        """Switch to another store with the same state. No condition can have changed."""
+        """Replace the attached store with one that holds the same data, so no condition needs to be checked again."""
         self._mvcc, self._access = mvcc, access
 
     def add(
@@ -231,7 +231,7 @@ class Waits:
 
     def _answer_satisfied(self, touched: dict[Condition, None], revision: Revision) -> None:
         for condition in touched:
-            # The condition's waits may have ended while a large entry was being applied.
+            # The condition may have no waits left: they can end between two steps of applying a large entry.
             if not condition.is_satisfied or not condition.waits:
                 continue
             answer = condition.answer(revision)

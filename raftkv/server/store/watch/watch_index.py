@@ -117,7 +117,7 @@ def _kind_of(start: bytes, end: bytes | None) -> tuple[int, bytes]:
     if end == start + b"\0":
         return _EXACT, start
     if end is None and start == b"\0":
-        return _PREFIX, b""  # every key
+        return _PREFIX, b""  # The empty prefix matches every key.
     prefix_end = prefix_range_end(start)
     if end == (None if prefix_end == b"\0" else prefix_end):
         return _PREFIX, start
@@ -155,7 +155,7 @@ def _sort_key(watched: WatchedRange) -> tuple[bytes, bool, bytes]:
 def _find(node: _Node | None, key: bytes, found: list[WatchedRange]) -> None:
     """Append the ranges that contain the key, in their order."""
     if node is None or (node.end_max is not None and node.end_max <= key):
-        return  # everything here ends before the key
+        return  # All ranges in this subtree end before the key.
     _find(node.left, key, found)
     watched = node.watched
     if watched.start <= key:
@@ -165,7 +165,7 @@ def _find(node: _Node | None, key: bytes, found: list[WatchedRange]) -> None:
 
 
 def _insert(node: _Node | None, new: _Node) -> _Node:
-    """The tree with the new node."""
+    """Insert a node into the tree `node`, and return the new root."""
     if node is None:
         return new
     if new.priority > node.priority:
@@ -181,7 +181,7 @@ def _insert(node: _Node | None, new: _Node) -> _Node:
 
 
 def _remove(node: _Node | None, key: tuple[bytes, bool, bytes]) -> _Node | None:
-    """The tree without the node of this key."""
+    """Remove the node with this key from the tree `node`, and return the new root."""
     assert node is not None, "the range is in the tree"
     if node.key == key:
         return _join(node.left, node.right)

@@ -1,4 +1,4 @@
-"""One watch, and the batches of events that its sink receives.
+"""The state of one watch, and the batches of events that are sent to its connection (the sink).
 
 Batches never change, because many watchers may share one. The hub (delivery.py) decides when a watcher receives which
 events.
@@ -99,7 +99,7 @@ class Watcher:
     access_generation: int = 0
     position: bytes | None = None
     cursor: int = 0
-    first_revision: Revision = 0  # earlier events are not delivered
+    first_revision: Revision = 0  # Events before this revision are not delivered.
     unfinished_revision: Revision = 0  # The revision whose events were only partly delivered so far, or 0.
     queued: bool = False
     idle_since_ms: Milliseconds = 0
@@ -116,7 +116,7 @@ class Watcher:
 
     @property
     def history_position(self) -> bytes:
-        """The position of a lagging watcher in history."""
+        """The position in the store's history at which a watcher that has fallen behind continues reading."""
         assert self.position is not None, "a lagging watcher has a position"
         return self.position
 
