@@ -44,7 +44,7 @@ if TYPE_CHECKING:  # The import needs protobuf, which may be missing.
 
 log = logging.getLogger("raftkv")
 
-REQUEST_TIMEOUT_MS: Final = 5_000  # Two election timeouts are added to this, as in etcd.
+REQUEST_TIMEOUT_MS: Final = 5_000  # The request timeout is this plus two election timeouts, as in etcd.
 # After this many election timeouts without a leader, streams that require one are ended, as in etcd.
 LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3
 

@@ -2,8 +2,8 @@
 
 Nothing is proposed during a transfer. So the leader refuses a target that would keep the cluster waiting: one that
 cannot lead, does not answer, or is far behind. A transfer is aborted after an election timeout, and the leader then
-accepts proposals again. The leader gives up its lease before it sends TimeoutNow. It takes no new lease in this term,
-because the message may arrive late.
+accepts proposals again. The leader gives up its read lease before it sends TimeoutNow. It takes no new lease in this
+term, because a delayed TimeoutNow could still start an election.
 """
 
 from dataclasses import dataclass

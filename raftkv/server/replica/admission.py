@@ -48,7 +48,10 @@ def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:
 
 
 def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
-    """The error for a write that may exceed the quota (RESERVED), if the excess is more than RESERVE_PERCENT."""
+    """The error for a RESERVED write if the store is more than RESERVE_PERCENT over its quota, else None.
+
+    RESERVED writes are those that are allowed to exceed the quota.
+    """
     # The quota check does not see applied writes that are not on disk yet, up to `overlay_bytes_max`. Ordinary writes
     # can therefore overshoot the quota by that much, so the limit for RESERVED writes is raised by the same amount.
     bytes_max = limits.quota_bytes * (100 + RESERVE_PERCENT) // 100 + limits.overlay_bytes_max

@@ -60,7 +60,7 @@ class Digests:
     def __init__(self, kept_max: int, index: Index, digest: int) -> None:
         """Start with a store that has applied `index`."""
         self._kept_max = kept_max
-        self._ring = [0] * kept_max  # digest by index modulo `kept_max`
+        self._ring = [0] * kept_max  # A ring buffer: the digest at a log index is in slot `index % kept_max`.
         # An index and the store digest that a quorum has there. This member compares its own digest with it once it has
         # applied that index.
         self._claim: tuple[Index, int] | None = None
@@ -71,13 +71,13 @@ class Digests:
         self.mismatches: dict[NodeId, Mismatch] = {}
         self.restart(index, digest)
 
-    # This member's store.
+    # The digests of this member's own store.
 
     def restart(self, index: Index, digest: int) -> None:
         """A snapshot replaced the store, which is now at `index`: forget the digests of the old one."""
         self._first_index = self._last_index = self._reported_index = index
         self._ring[index % self._kept_max] = digest
-        self.agreed_index: Index = 0  # the newest index at which this store equals that of a quorum
+        self.agreed_index: Index = 0  # The newest log index at which this store is known to match a quorum's.
 
     def note(self, index: Index, digest: int) -> None:
         """Record the digest after an applied entry."""
@@ -91,7 +91,10 @@ class Digests:
         return self._ring[index % self._kept_max] if first_index <= index <= self._last_index else None
 
     def next_report(self) -> tuple[Index, int]:
-        """The next index and digest to report (see the module docstring). When idle, that is the last applied index."""
+        """The next log index and store digest to report to the leader. An idle member reports its last applied index.
+
+        The module docstring explains how the index is chosen otherwise.
+        """
         last_index = self._last_index
         if last_index > self._reported_index:
             index = most_aligned_index(self._reported_index, last_index)
@@ -104,7 +107,7 @@ class Digests:
     # Digests received from other members.
 
     def on_peer_digest(self, reported: PeerDigest) -> None:
-        """Record a store digest from a peer: a follower's own, or (if `agreed`) the quorum's, sent by the leader."""
+        """Record a follower's store digest. If `agreed` is set, it is instead the quorum's, sent by the leader."""
         if reported.agreed:
             self._set_claim(reported.index, reported.digest)
             return
@@ -158,7 +161,7 @@ class Digests:
     def _find_agreement(self, node_id: NodeId, configuration: Configuration) -> tuple[Index, int] | None:
         """The newest index above the announced one at which a quorum has the same digest, and that digest.
 
-        Only voters count; in a joint configuration both majorities (4.3).
+        Only voters count. A joint configuration needs a majority of both the old and the new voters (4.3).
         """
         announced_index = 0 if self._announced is None else self._announced[0]
         indexes = {index for reports in self._reports.values() for index in reports if index > announced_index}
@@ -175,7 +178,7 @@ class Digests:
                     return index, digest
         return None
 
-    # Comparison.
+    # Comparing this member's digest with the one that a quorum agrees on.
 
     def check(self) -> None:
         """Compare this store with that of a quorum. Raises Diverged: then this member must stop at once."""

@@ -87,7 +87,7 @@ class Forwarding:
             group.refuse(Unreachable("this member has no connection to the leader; nothing was sent"))
 
     def receive(self, request_id: int, source: NodeId, payload: bytes, now_ms: Milliseconds) -> Group:
-        """Decode a group of requests that another member forwards. A malformed payload raises."""
+        """Decode a batch of requests that another member forwards. Raises an exception if the payload is malformed."""
         timeout_ms, size_bytes, items = msgpack.unpackb(payload, raw=False)
         session, register, ack_below, user, auth_revision, commands = items
         return Group(

@@ -13,7 +13,8 @@ from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, fa
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import KEEP_ALIVE
 
-# The most writes in one batch. A batch is applied in one step, and this many block the event loop for about 10 ms.
+# The most writes in one batch. A batch is applied without a break, and a full one blocks the event loop for about 10
+# ms.
 BATCH_COMMANDS_MAX: Final = 2048
 LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # The lease requests. They are not written to the log.
 NEVER_MS: Final = 1 << 62  # The deadline of requests that never time out.
@@ -117,7 +118,7 @@ class Group:
             self.timeout_ms = timeout_ms
 
     def part(self, start: int, end: int | None) -> "Group":
-        """A group with the reads from `start` to `end`."""
+        """A new batch with only the read requests at positions `start` up to `end` (exclusive)."""
         request_ids, commands = self.request_ids[start:end], self.commands[start:end]
         return Group(self.sink, request_ids, commands, deadline_ms=self.deadline_ms, caller=self.caller)
 
@@ -126,6 +127,6 @@ class Group:
         self.sink.on_answers(self, [failure(error)] * len(self.commands))
 
     def items(self) -> WriteGroupItems:
-        """The encoded form in log entries and forwarded requests."""
+        """These requests as the list that is encoded into a log entry or forwarded to the leader."""
         user, auth_revision = self.caller
         return [self.session, self.register, self.ack_below, user, auth_revision, self.commands]

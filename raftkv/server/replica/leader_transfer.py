@@ -10,11 +10,12 @@ from raftkv.errors import TransferRefused
 from raftkv.server.raft.node import Raft
 from raftkv.server.raft.progress import REPLICATE
 
-RETRY_MS: Final = 5_000  # The pause after a failed transfer.
+RETRY_MS: Final = 5_000  # An unhealthy leader waits this long before it retries a failed transfer.
 # A member that fails to make a snapshot is unhealthy for this long. If a follower still needs the snapshot, the member
 # tries again to make it within this time.
 SNAPSHOT_FAILURE_MS: Final = 10_000
-ALL_TRIED_PAUSE_MS: Final = 30_000  # The pause after every voter was tried as transfer target. One may recover.
+# An unhealthy leader that has tried to transfer leadership to every other voter waits this long before it tries again.
+ALL_TRIED_PAUSE_MS: Final = 30_000
 
 
 class UnhealthyLeaderPolicy:
@@ -80,7 +81,7 @@ class UnhealthyLeaderPolicy:
         try:
             raft.transfer_leadership(avoid=self._tried | unhealthy)
         except TransferRefused:
-            self._tried.clear()  # every reachable voter was already tried
+            self._tried.clear()  # Every reachable voter was tried, so the next attempt may choose any of them again.
             raise
         target = raft.transfer_target
         assert target is not None, "a transfer that has started has a target"
@@ -90,9 +91,10 @@ class UnhealthyLeaderPolicy:
         return True
 
 
-LED_MS_MIN: Final = 5_000  # A new leader starts no transfer for this long.
+LED_MS_MIN: Final = 5_000  # For this long, a new leader starts no transfer to a voter with a higher priority.
 CAUGHT_UP_MS_MIN: Final = 2_000
-TRANSFER_HELD_MS_MIN: Final = 60_000  # if leadership returns sooner, the transfer counts as failed
+# A transfer counts as failed if this member becomes the leader again within this time.
+TRANSFER_HELD_MS_MIN: Final = 60_000
 PAUSE_MS_MIN: Final = 10_000
 PAUSE_MS_MAX: Final = 600_000
 
@@ -113,7 +115,8 @@ class LeaderPriorityPolicy:
         self._raft = raft
         self._term: Term = 0  # The term in which this member leads, or 0 if it does not lead.
         self._led_since_ms: Milliseconds = 0
-        self._index_before: Index = 0  # last index of the log at the previous check
+        # The leader's last log index at the previous check of the voters. A voter that has saved it is keeping up.
+        self._index_before: Index = 0
         self._caught_up_since_ms: dict[NodeId, Milliseconds] = {}
         self._attempted_ms: Milliseconds | None = None
         self._not_before_ms: Milliseconds = 0

@@ -70,7 +70,7 @@ class LeaderWait:
     def submit_again(self, now_ms: Milliseconds) -> None:
         """Resubmit the waiting requests now that a leader is known.
 
-        Those that fail for lack of a connection wait for the next call.
+        Requests that fail because there is no connection to the leader wait for the next call of this method.
         """
         self.expire(now_ms)
         for _ in range(min(len(self._waiting), GROUPS_PER_STEP)):

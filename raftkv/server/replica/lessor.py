@@ -35,8 +35,9 @@ from raftkv.wire.commands import (
 from raftkv.wire.protocol import KEEP_ALIVE
 
 SLOT_MS: Final = 100
-CHECKPOINT_REMAINING_MS_MIN: Final = 1_000  # shorter remaining times are not checkpointed
-CHECKPOINT_INTERVAL_MS = 300_000  # as in etcd
+# A lease gets no checkpoint (a log record of its remaining time) if less than this would remain by then.
+CHECKPOINT_REMAINING_MS_MIN: Final = 1_000
+CHECKPOINT_INTERVAL_MS = 300_000  # An unrenewed lease's remaining time is logged at least this often, as in etcd.
 LEASES_PER_STEP_MAX = 2_000  # The most leases in one log entry, and the most that one tick checks.
 RETRY_MS: Final = 200  # The pause after a refused proposal, for example on a full disk.
 ROW_BYTES: Final = 24
@@ -86,7 +87,7 @@ class Lessor:
         self._now_ms = now_ms
         self._retry_at_ms: Milliseconds = 0
 
-    # Leadership, and changes of leases.
+    # Events: leadership changes, leases are granted or end, or the process was paused.
 
     def become_leader(self, term: Term, now_ms: Milliseconds) -> None:
         """Take over all leases in the store. Each expires after its replicated remaining time, counted from `now_ms`.
@@ -108,7 +109,7 @@ class Lessor:
             group.refuse(error)
 
     def on_leases_changed(self, granted_or_ended: Iterable[tuple[int, bool]], now_ms: Milliseconds) -> None:
-        """Leases were granted (True) or ended (False)."""
+        """Update the deadlines for changed leases. Each pair is a lease id and True if granted or False if ended."""
         if not self.is_leading:
             return
         for lease_id, granted in granted_or_ended:
@@ -249,11 +250,12 @@ class Lessor:
 
     @property
     def due(self) -> str:
-        """The kind of the next proposal, "" if there is none now. This is the only place that decides it."""
+        """What to propose next: RESET, EXPIRE, CHECKPOINT, or "" for nothing. No other code makes this choice."""
         if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
             return ""
         if self._to_reset:
-            return RESET  # A reset logs a lease's full TTL again. It comes first, because keep-alives wait for it.
+            # A reset restores a lease's full TTL in the log. It has priority, because keep-alives wait for it.
+            return RESET
         # A checkpoint is less urgent than an expiry. But the two alternate, so that constant expiries cannot starve
         # checkpoints.
         if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
@@ -261,7 +263,7 @@ class Lessor:
         return CHECKPOINT if self._to_checkpoint else ""
 
     def tick(self, now_ms: Milliseconds) -> None:
-        """Check the leases whose time slot has passed."""
+        """Find the leases that are now due for expiry or for a checkpoint of their remaining time."""
         self._now_ms = now_ms
         if not self.is_leading:
             return
@@ -368,7 +370,7 @@ class Lessor:
                 waiting.refuse(error)
         self._run_queue.schedule(LEASES)
 
-    # The wheel of time slots.
+    # Lease deadlines, and the timing wheel that schedules the next check of each lease.
 
     def _deadline_ms(self, lease_id: int) -> Milliseconds:
         deadline_ms = self._deadlines.get(lease_id)
@@ -405,7 +407,8 @@ class Lessor:
         if lease_id in self._slot_of or lease_id not in self._state_machine.store.leases:
             return
         check_at_ms = self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id))
-        # The lease must not go into the slot that is being emptied.
+        # `_advance_wheel` may be emptying time slot `_last_slot_done + 1` right now, so the lease goes into a later
+        # one.
         number = max(-(-check_at_ms // SLOT_MS), self._last_slot_done + 2)
         self._slots.setdefault(number, {})[lease_id] = None
         self._slot_of[lease_id] = number

@@ -44,8 +44,8 @@ class StoreCheck:
             return NoStore.LOST
         # `min` is needed because a new leader may have truncated the log below `_wanted_index`.
         is_behind = store.applied_index < min(self._wanted_index, raft.log.last_index)
-        # If the store was lost and the log was damaged too (`lacks_before`), `is_behind` is unreliable. The lost store
-        # may have applied entries that the log no longer has.
+        # If the store was lost and the log was damaged too (`lacks_before`), replaying the whole log is not enough. The
+        # lost store may have applied entries that the log no longer has.
         if self._had_data and (is_behind or (self._was_empty and raft.lacks_before)):
             return NoStore.REPLAYING
         # If the store does not list this member, it has not yet applied the entry that added the member to the cluster.

@@ -51,8 +51,8 @@ class PendingReads:
         # A heap of the confirmed rounds. Each item is (read index, sequence number, the round's requests).
         self._confirmed: list[tuple[Index, int, list[Group]]] = []
         self._order = 0
-        self.round_since_ms: Milliseconds = 0  # start of the last round
-        self.rounds_slow = 0  # The number of rounds that were repeated because no answer came in time.
+        self.round_since_ms: Milliseconds = 0  # When the last ReadIndex round started.
+        self.rounds_slow = 0  # The number of ReadIndex rounds that were repeated because no answer came in time.
         self.rounds_failed = 0
         self.pending_commands = self.lease_commands = 0
 
@@ -132,7 +132,7 @@ class PendingReads:
         return ready, about_leases
 
     def lease_requests(self) -> list[Group]:
-        """The groups of lease requests in all stages."""
+        """All queued lease requests, whether they wait for a ReadIndex round, are in one, or have been confirmed."""
         return [group for stage in self._stages() for group in stage if _is_about_leases(group)]
 
     def refuse_lease_requests(self, error: RaftKVError) -> None:
@@ -181,7 +181,7 @@ def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group
     return taken
 
 
-# A range read makes at most this many cursor steps before other work runs. Each takes a few milliseconds at most.
+# A range read advances its cursor at most this many times before other work runs. One advance takes at most a few ms.
 PORTION_STEPS_MAX = 2
 PORTION_READS_MAX = 1024
 # Once range reads have scanned this many keys in one event loop iteration, further range reads wait for later ones.
@@ -191,7 +191,7 @@ PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 _RANGES = (RANGE, READ_TXN)
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
-CURSORS_MAX = 8  # The most ranges that may be partly read at a time. Each holds up to 10 MiB.
+CURSORS_MAX = 8  # At most this many range reads may be half finished at a time. Each holds up to 10 MiB.
 
 
 class _Unfinished:
@@ -241,7 +241,7 @@ class ReadExecutor:
         self._read_in_part: list[_Unfinished] = []  # The items of `_waiting` that have a cursor, at most CURSORS_MAX.
         self._keys_left = TURN_KEYS_MAX
         self.pending_commands = 0
-        # Whether there is room for another large answer. Room is freed as clients read their answers.
+        # Whether there is memory for another large answer. Memory is freed as clients read their answers.
         self.has_room: Callable[[], bool] = lambda: True
 
     def _next_place(self) -> "ResponseSink | _Unfinished | None":
@@ -337,7 +337,10 @@ class ReadExecutor:
                 unfinished.group.refuse(error)
 
     def _serve_portion(self, unfinished: _Unfinished, steps: int) -> None:
-        """Answer a group's reads up to the limits on count, bytes and cursor steps. The rest is queued again."""
+        """Answer as many reads of a batch as PORTION_READS_MAX and PORTION_BYTES allow, and queue the rest again.
+
+        `steps` limits how often a range read advances its cursor.
+        """
         group = unfinished.group
         is_admitted = unfinished.is_held_back or unfinished.cursor is not None
         answers: list[Answer] = []
@@ -357,7 +360,7 @@ class ReadExecutor:
         if takes_answers:
             store = self._state_machine.store
             is_guarded = store.auth.enabled
-            if not is_guarded:  # the hot path
+            if not is_guarded:  # This is the hot path: with authentication off, GETs are read in bulk.
                 answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
             for command in group.commands[len(answers) : PORTION_READS_MAX]:
                 if size_bytes >= PORTION_BYTES:
@@ -379,7 +382,7 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     elif command[0] in POOL_READS:
                         if answers:
-                            break  # A read of a scheduling pool is slow, so it waits for the next call of this method.
+                            break  # Reading a scheduling pool is slow, so send the answers collected so far first.
                         if command[0] in _LISTINGS:
                             listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
                                 command, self._clock_ms()

@@ -32,7 +32,7 @@ from raftkv.wire import builders
 from raftkv.wire.commands import FAILED, OK, Answer, Command, error_of, failure
 from raftkv.wire.names import NAME_RULE, is_name
 
-SIZE_BYTES: Final = 256  # estimated size of a command
+SIZE_BYTES: Final = 256  # The assumed size of each command that a membership change proposes.
 NAME_BYTES_MAX: Final = 256
 
 _ADDRESS: Final = re.compile(r"[^\s/@]+:\d{1,5}\Z")
@@ -67,7 +67,7 @@ class Request:
     promote: tuple[str, ...] = ()
     demote: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
-    move: tuple[tuple[str, str], ...] = ()  # members and their new peer addresses
+    move: tuple[tuple[str, str], ...] = ()  # Each pair is a member and its new peer address.
     force: bool = False
 
 
@@ -202,7 +202,7 @@ class Reconfiguration:
         self.change(request, lambda answer: group.sink.on_answers(group, [answer]), now_ms, group.deadline_ms)
 
     def _plan(self, request: Request, done: Done, deadline_ms: Milliseconds) -> _Job:
-        """Resolve names to ids and skip what is done already. Raises MembershipRefused."""
+        """Plan a membership change: resolve names to ids, and skip steps already done. Raises MembershipRefused."""
         table = self._state_machine.store.members()
         records = {member["name"]: member for member in table if member["name"]}
         by_id = {str(member["id"]): member for member in table}
@@ -261,7 +261,7 @@ class Reconfiguration:
             "or take another name"
         )
 
-    # Steps.
+    # Carrying out a membership change.
 
     def _start(self, job: _Job, now_ms: Milliseconds) -> None:
         leaving = job.change.remove | job.change.demote
@@ -357,7 +357,8 @@ class Reconfiguration:
         """Several times a second: end requests that take too long, and promote learners that have caught up."""
         raft, job = self._raft, self.job
         if job is not None:
-            # `is_leader` may be False already although `on_leadership_lost` was not called yet.
+            # The transfer has failed only if it has ended and this member still leads. After a successful transfer,
+            # this tick may run before `on_leadership_lost` ends the change.
             if job.transfers_leadership and raft.is_leader and not raft.is_transferring:
                 self._fail(
                     MembershipBusy("leadership was not transferred away from the member to be removed or demoted")

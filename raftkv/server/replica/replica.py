@@ -23,7 +23,7 @@ WRITES: Final = 2
 READ_ROUNDS: Final = 4
 PORTIONS: Final = 8
 WATCHES: Final = 16
-APPLY: Final = 32  # Scheduled if committed entries remain for the next `Replica.turn` to apply.
+APPLY: Final = 32  # This bit is set if committed entries remain for the next `Replica.turn` to apply.
 ALL: Final = 63
 REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
 
@@ -32,7 +32,7 @@ DEFERRED_ENTRY_BYTES_MAX: Final = 1024
 
 
 class RunQueue:
-    """Which steps have work in the next turn (one pass of the member's main loop). `due` has a bit per step.
+    """Records which steps have work in the next turn (one pass of the member's main loop). `due` has a bit per step.
 
     Code that creates work for a step, or unblocks it, schedules that step. Steps are never polled for work.
     `Replica.turn` carries out the scheduled steps in this order:
@@ -154,13 +154,13 @@ class Replica:
         self._installing: SnapshotMeta | None = None
         self._compacted_index = raft.log.start_index
         self.digests = Digests(limits.digests_kept_max, state_machine.store.applied_index, state_machine.store.digest)
-        self.snapshot_bytes_sent = 0  # Chunks that are sent again count again.
+        self.snapshot_bytes_sent = 0  # This total includes retransmitted chunks.
         self.snapshot_bytes_received = 0
 
     # Inputs.
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Messages from peers, in the order of arrival."""
+        """Pass messages from peers to the Raft core, in the order of arrival."""
         step = self.raft.step
         for message in messages:
             step(message)
@@ -204,15 +204,15 @@ class Replica:
             while self._backlog and self._backlog[0].index <= meta.index:
                 self._backlog.popleft()
             self.digests.restart(meta.index, self.state_machine.store.digest)
-            self.raft.report_digest(0, 0)  # An unsent digest report would describe the old store.
+            self.raft.report_digest(0, 0)  # Clear any unsent digest report, because it describes the old store.
         self.raft.on_snapshot_installed(meta, ok)
         self._run_queue.schedule()
 
-    # Outputs.
+    # The work that the main loop drives: Raft's effects, digest checks and log compaction.
 
     @property
     def unsaved(self) -> int:
-        """Saves that are not durable yet."""
+        """The number of writes to the journal that are not durable yet."""
         return len(self._unsaved)
 
     def turn(self, now_ms: Milliseconds) -> None:
@@ -276,7 +276,7 @@ class Replica:
             self.raft.withdraw_snapshot()
             self._close_snapshot()
 
-    # Execution of effects, in order.
+    # Executing the Raft core's effects (send, save, apply, answer) in the order that safety needs.
 
     def _carry_out_all(self) -> None:
         while self.raft.has_effects:
@@ -297,7 +297,7 @@ class Replica:
             self._send_chunks(effects.snapshot_chunks)
         if effects.need_snapshot and not self._making_snapshot:
             self._making_snapshot = True
-            # The latest configuration in the log may be newer than the snapshot, so take the one at its index.
+            # The snapshot needs the configuration as of its own index. The latest one in the log may be newer.
             configuration = self.raft.history.at(self.state_machine.durable_applied_index)
             self.state_machine.begin_snapshot(configuration)
         if effects.committed:
@@ -383,7 +383,7 @@ class Replica:
         reader = self._snapshot
         for chunk in wanted:
             if reader is None or reader.meta.snapshot_id != chunk.snapshot.snapshot_id:
-                continue  # the snapshot was withdrawn; the core asks for a new one
+                continue  # This chunk's snapshot is no longer open. The Raft core will ask for a new one.
             reader.fetch(chunk.offset, chunk.size_max, partial(self._send_chunk, chunk))
 
     def _send_chunk(self, chunk: SendSnapshotChunk, data: bytes) -> None:

@@ -274,7 +274,8 @@ class Service:
         self.is_closing = False
         # New writes fail with this error. The member's main loop sets it while the disk is full.
         self.write_block: RaftKVError | None = None
-        self.read_block: Unreachable | None = None  # the error for linearizable reads while this member cannot catch up
+        # Linearizable reads fail with this error while a full or stalled disk keeps this member from catching up.
+        self.read_block: Unreachable | None = None
         self._logins_while_full = 0
         self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
         self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
@@ -285,7 +286,7 @@ class Service:
 
     @property
     def no_store(self) -> NoStore | None:
-        """Why this member has no store (no_store.py); None if it has one."""
+        """Why this member's store does not hold the cluster's data yet (no_store.py); None if it does."""
         why = self._store_check.why_missing() if self.may_lack_store else None
         self.may_lack_store = why is not None
         return why
@@ -315,8 +316,8 @@ class Service:
             error = self.not_leader_error()
             error.details.update(details)
             return error
-        # Clients of all releases try another member after `unreachable`. After `overloaded` they would stay with this
-        # one.
+        # The error is `unreachable` because it makes clients of all releases try another member. After `overloaded`
+        # they would retry on this member.
         return Unreachable(why.value, details=details)
 
     def submit_writes(self, group: Group) -> None:
@@ -442,17 +443,17 @@ class Service:
         return self._state_machine.store.access
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """Whether a request for a pool's resources belongs to another user. See `Store.is_request_of_another`."""
+        """Whether this request for resources from a scheduling pool belongs to someone other than `user`."""
         return self._state_machine.store.is_request_of_another(request_id, user)
 
     def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
         """The deadline of a request that arrives now with this timeout (0: none)."""
         return self.now_ms + (timeout_ms or 1 << 40)
 
-    # Called by the owner (server/member/loop.py).
+    # Called by the member's main loop (server/member/loop.py).
 
     def hold_back_large_answers(self, has_room: Callable[[], bool]) -> None:
-        """Reads with large answers wait while `has_room` returns False."""
+        """Make reads with large answers wait while `has_room` returns False, meaning that memory is short."""
         self._read_executor.has_room = has_room
 
     def report_dropped_writes(self, listener: OnDropped) -> None:
@@ -464,13 +465,13 @@ class Service:
         self._proposed_writes.on_latency = listener
 
     def on_disk_checked(self, problem: str, *, takes_entries: bool) -> None:
-        """Find out whether this member can catch up, and send its readers to other members if it cannot.
+        """Refuse linearizable reads and end watches if a disk problem keeps this member from catching up with the log.
 
         `problem` is "full", "stalled", or empty. `takes_entries` says whether the leader's entries can still be stored.
         """
         raft, store = self._raft, self._state_machine.store
-        # A leader needs no disk to get entries, because it has them in memory. But any member stops applying entries
-        # while its store has too much data that is not written to disk yet.
+        # A disk problem can stop a member in two ways. Any member stops applying entries while its store has too much
+        # unwritten data. A follower may also be unable to receive entries, whereas a leader has them in memory.
         cannot_apply = not store.has_room and store.applied_index < raft.commit_index
         cannot_receive = not takes_entries and not raft.is_leader
         if not (problem and (cannot_apply or cannot_receive)):
@@ -504,7 +505,7 @@ class Service:
             self.run_queue.schedule(PORTIONS)
         if due & PORTIONS and self._state_machine.store.quota_use.uncounted:
             self._count_quota_use()
-        # A watch must not start in the middle of an entry.
+        # A watch must not start while a large log entry is only partly applied.
         if due & WATCHES and not self._state_machine.store.is_applying:
             self.watch_service.step()
 
@@ -557,7 +558,7 @@ class Service:
         raft = self._raft
         if raft.role != LEADER:
             # A follower's ReadIndex message may be lost, so it is sent again. A leader needs no retry here, because
-            # each heartbeat repeats its round.
+            # each heartbeat asks the followers again to confirm its pending reads.
             self._pending_reads.retry_round(now_ms, max(READ_ROUND_TIMEOUT_MS, raft.election_timeout_ms))
         if raft.leader == NO_NODE and not raft.has_quorum_contact():
             # No majority answers pre-votes, so no read can be confirmed.
@@ -664,7 +665,7 @@ class Service:
         if self._reconfiguration.job is not None:
             self._reconfiguration.on_applied(entry.index)
         if self._write_queue.pending_commands:
-            self.run_queue.schedule(WRITES)  # One entry fewer is in flight.
+            self.run_queue.schedule(WRITES)  # One entry fewer is in flight, so the next may be proposed.
         if self._pending_reads.pending_commands:
             self.run_queue.schedule(READ_ROUNDS)  # The index that the reads wait for may be applied now.
         if store.quota_use.uncounted:
@@ -731,7 +732,10 @@ class Service:
         return self._redirects.not_leader_error()
 
     def _refusal_on_follower(self) -> RaftKVError | None:
-        """The error for a write or lease request; None if this member leads, has a usable store and is not stopping."""
+        """The error with which to refuse a write or lease request.
+
+        It is None if this member leads, has a usable store and is not stopping.
+        """
         if self.is_closing:
             return self._redirects.shutting_down()
         if self._raft.role != LEADER:
@@ -742,7 +746,7 @@ class Service:
         raft, limits = self._raft, self._limits
         if self.is_closing or not raft.is_leader or raft.lacks_store:
             return self._refusal_on_follower()
-        # System writes are few, and they must get through even when clients overload the member.
+        # The members' own writes are few, and they must get through even when clients overload the member.
         if group.commands[0][0] in SYSTEM_WRITES:
             return self._refusal_of_system_write(group.commands[0])
         if self.write_block is not None:
@@ -787,7 +791,7 @@ class Service:
         commands = confirming + self._read_executor.pending_commands + len(group.commands)
         return refusal_of_reads(self._limits, commands) if commands > self._limits.pending_reads_max else None
 
-    # Entries and answers.
+    # Proposing log entries.
 
     def _propose_entries(self) -> None:
         """Propose queued writes, one log entry at a time.

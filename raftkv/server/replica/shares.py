@@ -39,20 +39,19 @@ use half of that part without the flag, because etcd clients and older clients c
 RESERVED_SHARE_PERCENT: Final = 85
 """The percentage of the available leases that one user may hold if it flags its grants as RESERVED (essential).
 
-RESERVE_PERCENT of `leases_max` is set aside for such grants by all users. This value is below 100 - RESERVE_PERCENT, so
-that one user alone cannot use up that part.
+The last RESERVE_PERCENT of `leases_max` are kept for the RESERVED grants of all users. The limit here is below
+100 - RESERVE_PERCENT, so that one user alone cannot use up those last leases.
 """
 WIDE_SHARE_PERCENT: Final = 90
-"""Limits the requests for pool resources that one pool, or one tenant across all pools, may have.
+"""Limits the number of resource requests in one scheduling pool, and of one tenant across all pools.
 
-It is a percentage of the unused part of the cluster's `pool_requests_max` plus what this pool or tenant already has.
-
-It is above SHARE_PERCENT, the limit for one tenant in one pool, so a tenant at that limit does not block the pool.
+The limit is this percentage of a sum: the unused part of `pool_requests_max`, plus the pool's or tenant's own requests.
+One tenant within one pool has a lower limit, SHARE_PERCENT, so that it cannot block the pool for other tenants.
 """
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED})
 COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED, USER_CHANGE_PASSWORD}
-"""The only writes that `Shares` may refuse if the client is not logged in."""
+"""If the client is not logged in, `Shares` checks only these kinds of write against its limits."""
 _SESSIONS: Final = "sessions"
 _ERRORS: Final[dict[str, tuple[type[RaftKVError], str]]] = {
     QUOTA_BYTES: (NoSpace, "delete keys"),
@@ -184,9 +183,9 @@ class Shares:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
-        # A user's first pool request is admitted even if its pool or tenant is at its limit. Without a login, the
-        # exemption is for each tenant's first request. Clients could invent tenant names to use it repeatedly, so it
-        # ends shortly before pool_requests_max is reached.
+        # A user's first request for a pool's resources is admitted even if the pool or tenant is at its limit. Without
+        # a login, each tenant's first request is admitted instead. Clients could abuse that by inventing tenant names,
+        # so no request is exempt once the cluster is close to `pool_requests_max`.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
         # The error names the user, tenant or pool with the most requests, because that one has to release some.
         for holder, own in () if is_first else sorted(zip(holders, owns, strict=True), key=lambda pair: -pair[1]):

@@ -59,9 +59,9 @@ ALARM_EXCESS_BYTES: Final = 4 * MIB
 class StoreSize(NamedTuple):
     """The size of a store, as a member reports it to the leader."""
 
-    used_bytes: int  # The expected size after the store's next commit.
+    used_bytes: int  # The expected size once the store has written its pending changes to disk.
     quota_bytes: int
-    freed_revision: Revision  # The history before this revision is removed from the disk.
+    freed_revision: Revision  # The history before this revision has already been removed from the disk.
     compaction_steps: int
 
 
@@ -109,7 +109,7 @@ class SpaceControl:
         propose: Callable[[Group], None],
         ask_member: Callable[[Group, NodeId], None],
     ) -> None:
-        """`propose` puts a command in front of the queued writes."""
+        """`propose` must queue a command ahead of the client writes that wait to be proposed."""
         self._raft = raft
         self._state_machine = state_machine
         self._limits = limits
@@ -129,7 +129,7 @@ class SpaceControl:
         self._revision: Revision = 0
         self._revision_since_ms: Milliseconds = 0
         self.takes_answers = True
-        self.credit_bytes = UNLIMITED_BYTES  # The bytes that may still be proposed until the next tick.
+        self.credit_bytes = UNLIMITED_BYTES  # The leader may still propose this many bytes before the next tick.
         self.is_slowing = False  # While True, only writes that fit into `credit_bytes` are proposed.
         # While True, this member delays its no-space alarm: a compaction will soon free space, or a majority has room.
         self.delays_alarm = False
@@ -176,7 +176,8 @@ class SpaceControl:
             any_gives_way = any_gives_way or gives_way
             if gives_way and _is_above(size, SLOW_PERCENT):
                 freed_revisions.append(size.freed_revision)
-            # If no history can be freed, slowing writes would only postpone the alarm.
+            # A store's free space limits the write rate, unless the store is at its quota and will not shrink. Slowing
+            # writes for such a store would only postpone its no-space alarm.
             if gives_way or size.used_bytes < size.quota_bytes:
                 free_bytes = min(free_bytes, size.quota_bytes - size.used_bytes)
         self._decide_on_alarm(own, now_ms, gives_way=any_gives_way)
@@ -276,9 +277,9 @@ class SpaceControl:
             # itself. Its request would fail if the leader had done so first.
             revision -= 1
             if revision <= max(store.compact_revision, 1):
-                # Only the newest revision is left to compact, and it is too recent. A store below its quota needs no
-                # throttling, because the next write creates a newer revision. A store above its quota counts as about
-                # to shrink, because the revision is compacted once it is NEWEST_REVISION_MS old.
+                # Only the newest revision is left to compact, and it is too recent. A store above its quota will shrink
+                # once that revision is NEWEST_REVISION_MS old. For a store below its quota, False avoids throttling:
+                # the next write creates a newer revision, and the current one can then be compacted.
                 return _is_above(size, 100)
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
         if is_due and self._raft.is_leader:
@@ -292,7 +293,7 @@ class SpaceControl:
         store = self._state_machine.store
         history, worthwhile_bytes = store.history, size.quota_bytes // WORTHWHILE_DIVISOR
         if store.full_members and _is_above(size, QUOTA_CLEARED_PERCENT):
-            # The no-space alarm blocks writes until the store is below this threshold, so compact all history.
+            # The no-space alarm blocks writes until the store is below QUOTA_CLEARED_PERCENT, so compact all history.
             return store.revision if history.total_bytes > worthwhile_bytes else history.uncertain_revision
         live_bytes = size.used_bytes - history.total_bytes
         room_bytes = size.quota_bytes - live_bytes

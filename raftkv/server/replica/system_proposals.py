@@ -40,13 +40,13 @@ class AutoCompaction:
         self._samples: deque[tuple[Milliseconds, Revision]] = deque(maxlen=SAMPLES_PER_AGE + 2)
 
     def record(self, clock_ms: Milliseconds, revision: Revision) -> None:
-        """Record that the store had `revision` at `clock_ms` on the cluster's clock, unless the last sample is new."""
+        """Record that the store had `revision` at `clock_ms` (cluster time), at most once per sampling interval."""
         samples = self._samples
         if not samples or clock_ms - samples[-1][0] >= self._interval_ms:
             samples.append((clock_ms, revision))
 
     def revision_to_compact(self, clock_ms: Milliseconds, revision: Revision, compact_revision: Revision) -> Revision:
-        """The revision to compact at, or 0."""
+        """The revision to compact at, or 0 if no compaction is due."""
         target = 0
         if revision - max(compact_revision, 1) > self._revisions_max + self._revisions_max // SLACK:
             target = revision - self._revisions_max
@@ -109,7 +109,7 @@ class SystemProposals:
         self._last_proposed_ms: Milliseconds = 0
         self._last_succeeded = False  # True if the last command is in the log, even if it is not applied here yet.
         self.takes_answers = True
-        self.is_due = True  # If True, the next check comes at the next tick instead of after the usual interval.
+        self.is_due = True  # If True, `propose_missing` runs at the next tick, not after the usual interval.
 
     def propose_missing(
         self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool, ends_alarms: bool
@@ -160,7 +160,7 @@ class SystemProposals:
         return False
 
     def on_leader_change(self) -> None:
-        """Stop waiting for the pending proposal, and check again for the new leader."""
+        """Stop waiting for the pending proposal. The next tick checks again whether a command must be proposed."""
         self._is_pending = False
         self.is_due = True
 
@@ -179,7 +179,7 @@ class SystemProposals:
         self._submit(group)
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """Receive the answer to the proposal. The next check comes at once after a success, else at the usual time."""
+        """Receive the answer to the proposal. After a success, `propose_missing` runs again at the next tick."""
         self._is_pending = False
         self._last_succeeded = answers[0][0] == OK
         self.is_due = self.is_due or self._last_succeeded  # Another system command may be needed, too.

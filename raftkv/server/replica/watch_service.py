@@ -46,7 +46,10 @@ class Batch(Protocol):
 
 
 class WatchSink(Protocol):
-    """Receives the events of a connection, as in store/watch/delivery.py. `tag` is the handler's id of a watch."""
+    """Receives the watch events for one connection (see store/watch/delivery.py).
+
+    `tag` is the id by which the protocol handler identifies a watch.
+    """
 
     @property
     def takes_events(self) -> bool: ...
@@ -73,7 +76,7 @@ class WatchService:
         limits: Limits,
         schedule: Callable[[], None],
     ) -> None:
-        """`schedule` requests a call of `step`."""
+        """`schedule` is a callback that asks the main loop to call this object's `step` soon."""
         self._hub = hub
         self._deadline = deadline
         self._schedule = schedule
@@ -115,7 +118,7 @@ class WatchService:
     def close(self, watcher: Any) -> None:
         """End a watch. Its sink gets no further calls."""
         self._hub.cancel(watcher)
-        self._schedule()  # The watch may have been delaying the answer to a progress request.
+        self._schedule()  # A progress request may have been waiting only for this watch to catch up.
 
     def wait(
         self, command: Sequence[Any], done: "Waiter", deadline_ms: Milliseconds, caller: Caller = ANONYMOUS
@@ -149,7 +152,7 @@ class WatchService:
         self._after_barrier(begin, lambda error: done.answer(failure(error)), deadline_ms)
 
     def cancel_wait(self, waiter: "Waiter") -> None:
-        """Forget a wait, because its connection has closed."""
+        """Forget a request that waits for a condition, because its connection has closed."""
         waiter.is_cancelled = True
         if waiter.wait is not None:
             self._hub.waits.remove(waiter.wait)
@@ -225,7 +228,7 @@ class WatchService:
 
 
 class Waiter:
-    """Receives the answer of a wait, once."""
+    """Receives the single answer to a request that waits for a condition."""
 
     __slots__ = ("answer", "is_cancelled", "wait")
 
@@ -236,7 +239,7 @@ class Waiter:
 
 
 class _Opening(NamedTuple):
-    """A watch or a wait that has not started yet."""
+    """A watch, or a request that waits for a condition, that has not started yet."""
 
     begin: Callable[[], None]
     refuse: Callable[[RaftKVError], None]

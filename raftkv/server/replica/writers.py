@@ -3,7 +3,9 @@
 from collections import deque
 from typing import Final, NamedTuple
 
-WRITERS_MAX: Final = 1_024  # When a window has this many writers, the half with the fewest bytes is forgotten.
+# At most this many writers (users or hosts) are tracked per time window. At the limit, the half that wrote the fewest
+# bytes is forgotten.
+WRITERS_MAX: Final = 1_024
 WINDOW_S: Final = 300
 UNCOUNTED_MAX: Final = 16_384
 
@@ -24,7 +26,7 @@ class Writers:
     """
 
     def __init__(self) -> None:
-        self._current: dict[tuple[str | None, str], list[int]] = {}  # bytes and writes, by user and host
+        self._current: dict[tuple[str | None, str], list[int]] = {}  # Maps (user, host) to [bytes, writes].
         self._previous: dict[tuple[str | None, str], list[int]] = {}
         self._current_s = self._previous_s = 0.0
         self._ticked_at: float | None = None
@@ -47,7 +49,7 @@ class Writers:
             self.count(*self.uncounted.popleft())
 
     def tick(self, now_s: float) -> None:
-        """Count the pending writes, and start a new window when it is due. `now_s` is monotonic time."""
+        """Count the writes in `uncounted`, and start a new time window every WINDOW_S. `now_s` is monotonic time."""
         self._count_all()
         if self._ticked_at is not None:
             self._current_s += now_s - self._ticked_at

@@ -29,12 +29,12 @@ def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> No
 
 
 def report(directory: Path) -> None:
-    """Write the pending notes to the audit log, then delete them."""
+    """Write the records that a restore or recovery left in `directory` to the audit log, then delete their file."""
     if notes := _read(directory):
         for user, host, action, source, detail in notes:
             audit_log.record(user, host, action, source, audit_log.DONE, detail=detail)
         drain_output()
-        with suppress(OSError):  # If the file stays, the next start repeats the lines.
+        with suppress(OSError):  # If deleting fails, the next start writes these audit lines again.
             (directory / FILE).unlink()
 
 

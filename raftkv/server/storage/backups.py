@@ -99,7 +99,7 @@ class _Backup:
         self.result: Answer | None = None
         self.reader: ThreadedReader | None = None
         self.idle_timer: asyncio.TimerHandle | None = None
-        self.used_at = 0.0  # loop time
+        self.used_at = 0.0  # When a client last used this backup, in event loop time.
         # Tells whether the connection that last used this backup has ended.
         self.is_disconnected: Callable[[], bool] = lambda: False
         self.waiting: list[Done] = []  # These requests wait for the copy to end.
@@ -138,7 +138,7 @@ class Backups:
 
     def open(self, *, is_stale: bool, confirms: bool) -> int:
         """Begin to copy the store, and return the id of the backup. Raises Overloaded."""
-        # A disconnected client may be reconnecting, so its backup is closed only when the slot is needed.
+        # A disconnected client may be reconnecting, so its backup is closed only if OPEN_MAX backups are open.
         abandoned = [backup for backup in self._open.values() if backup.is_disconnected()]
         if abandoned and len(self._open) >= OPEN_MAX:
             self.close(min(abandoned, key=lambda backup: backup.used_at).id)
@@ -216,7 +216,8 @@ class Backups:
             log.info("stopped the copy for a backup: %s", reason or "its client does not wait for it any more")
             backup.making.cancel()
             backup.copy.stop(self._loop)
-            # Copying may finish anyway and leave a file. The thread that copies deletes it afterwards.
+            # The copy may finish despite `stop` and leave a file. So the deletion is queued behind it in the same
+            # thread.
             self._storage.snapshot_thread.submit(backup.copy.path.unlink, missing_ok=True)
         # Pending reads fail too, because a closed reader never completes them.
         unanswered, backup.waiting = backup.waiting + backup.reading, []
@@ -240,7 +241,7 @@ class Backups:
         self._report(backup)
 
     async def _copy(self, copy: _Copy) -> SnapshotFile:
-        """Commit what is applied, then copy the store. Raises RaftKVError, OSError."""
+        """Wait until all applied entries are on disk in the store, then copy it. Raises RaftKVError, OSError."""
         storage = self._storage
         wanted = storage.store.applied_index
         while storage.refusal is None and storage.store.durable_applied_index < wanted:
@@ -259,7 +260,7 @@ class Backups:
         try:
             file = SnapshotFileReader(made.path, meta)
         finally:
-            os.unlink(made.path)  # the open file stays readable, and a crash leaves nothing behind
+            os.unlink(made.path)  # The open file stays readable, and a crash then leaves no file behind.
         storage = self._storage
         backup.reader = ThreadedReader(file, loop=self._loop, thread=storage.chunk_thread, on_failed=storage.on_failed)
         log.info("made a %sbackup at index %d, %d bytes", "stale " * backup.is_stale, made.index, made.size_bytes)
