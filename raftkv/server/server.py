@@ -198,7 +198,7 @@ class Server:
         return port
 
     def _is_leading(self) -> bool:
-        """Whether this member leads, and has applied everything of earlier leaders."""
+        """Whether this member leads, and has committed an entry of its term, and so all entries of earlier leaders."""
         raft = self.member.raft
         return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
 

@@ -74,7 +74,7 @@ class Raft(State):
         self._shown = (self.shown_role, self.term, self.leader)
         self._seen = (self.role, self.term, self.leader, self.configuration)
 
-    # Inputs.
+    # The calls with which the caller drives this node.
 
     def step(self, message: Message) -> None:
         """Process a message from a peer. Messages for other members are dropped."""

@@ -205,7 +205,7 @@ def tick_follower(state: "State") -> None:
         state.has_effects = True
 
 
-# Leases.
+# Reads under the leader's lease.
 
 
 def has_lease(state: "State") -> bool:

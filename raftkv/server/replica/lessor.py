@@ -142,7 +142,7 @@ class Lessor:
                 self._deadlines[lease_id] = now_ms + lease.remaining_ms
                 self._prolonged.add(lease_id)
 
-    # Requests.
+    # Answering KEEP_ALIVE and LEASE_TTL requests.
 
     def serve(self, groups: Sequence[Group], now_ms: Milliseconds) -> None:
         """Answer lease requests and propose due expiries, now that a ReadIndex round has confirmed leadership."""

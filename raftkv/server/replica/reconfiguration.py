@@ -169,7 +169,7 @@ class Reconfiguration:
         self._draw_id = draw_id
         self.job: _Job | None = None
 
-    # Requests.
+    # Accepting and planning a client's membership change.
 
     def change(self, request: Request, done: Done, now_ms: Milliseconds, deadline_ms: Milliseconds) -> None:
         """Execute the request. `done` gets [OK, mapping] once the change is applied here, or a failure."""
@@ -317,7 +317,7 @@ class Reconfiguration:
         if job is not None:
             job.done(failure(error))
 
-    # Events.
+    # Events that advance or end the running change.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """Handle the answers to the proposed member records: fail the change, or propose the new configuration."""

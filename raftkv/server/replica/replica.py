@@ -157,7 +157,7 @@ class Replica:
         self.snapshot_bytes_sent = 0  # This total includes retransmitted chunks.
         self.snapshot_bytes_received = 0
 
-    # Inputs.
+    # Events from the network, the journal and the state machine.
 
     def receive(self, messages: Sequence[Message]) -> None:
         """Pass messages from peers to the Raft core, in the order of arrival."""
@@ -377,7 +377,7 @@ class Replica:
                 self._applies_in_parts = False
                 self._run_queue.schedule()  # Reads and watches were blocked until the whole entry was applied.
 
-    # Snapshots.
+    # Sending and receiving snapshots.
 
     def _send_chunks(self, wanted: Sequence[SendSnapshotChunk]) -> None:
         reader = self._snapshot
