@@ -231,7 +231,7 @@ class Catalog:
         return await behind_large_table(start, following, self._api.view.has_key) or following
 
     async def _follow(self) -> None:
-        """Watch all keys and update the names, until the console is no longer in use. Raises RaftKVError."""
+        """Watch all keys for locks and queues that come and go, while the console is in use. Raises RaftKVError."""
         async with EventWaiter(self._api, MEMBER) as waiter:
             waiter.watch(b"\0", b"\0", self._revision + 1)
             while self._is_used:

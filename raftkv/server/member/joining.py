@@ -335,8 +335,8 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
         try:
             unpacker.feed(data)
             for answered_id, answer in unpacker:
-                # The order of the two tests matters: `answer[0]` raises LookupError for an empty answer, whatever its
-                # id. The handler below reports that as a ProtocolError.
+                # `answer[0]` comes first on purpose: an empty answer with any id then raises LookupError, which the
+                # handler below reports as a ProtocolError.
                 if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:

@@ -16,8 +16,8 @@ from raftkv.server.transport.frames import Hello
 
 logger = logging.getLogger("raftkv.transport.conflicts")
 
-# A conflict is reported for this long after it was last seen. A conflict that persists is seen again within this time,
-# because the other process reconnects or is restarted.
+# A second cluster, or a member that runs twice, is reported for this long after its last connection. If the mistake
+# persists, the refused process connects again within this time.
 FOREIGN_SECONDS: Final = 30.0
 # A member's new connection displaces its old one. If the displaced connection's Origin (host and peer address) connects
 # again within this time, two processes are running as that member. A second process always reconnects in time, because
