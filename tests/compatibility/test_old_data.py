@@ -187,7 +187,7 @@ def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(
         with raftkv.Client(endpoint, user="root", password=common.USERS["root"]) as kv:
             request = {"ID": kv.leases()[0]}
         answer = protocols.gateway(endpoint, "lease/keepalive", request, protocols.root_token(endpoint))
-        assert "TTL" not in json.loads(answer)["result"], "a client of etcd is told that the lease has expired"
+        assert "TTL" not in json.loads(answer)["result"], "to a client of etcd, the lease has expired"
 
 
 def snapshot(*words: str) -> str:

@@ -246,6 +246,20 @@ def test_the_tenant_of_a_job_is_the_user_or_one_of_its_roles(guarded):
         assert len(work.list()) == 4
 
 
+def test_the_rights_on_all_grants_are_enough_to_use_any_pool(guarded):
+    with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
+        root.pool("any").create({"gpu": 1})
+        root.user_add("everywhere", "x")
+        root.role_add("everywhere")
+        root.user_grant_role("everywhere", "everywhere")
+        allow(root, "everywhere", "read", "raftkv.pools/*", "")
+        with raftkv.Client(guarded.endpoints, user="everywhere", password="x", timeout=10) as kv:
+            with pytest.raises(raftkv.PermissionDenied):
+                kv.pool("any").acquire({"gpu": 1})
+            allow(root, "everywhere", "write", "raftkv.pools/g/*", "")
+            pool(kv, "any")
+
+
 def test_the_right_to_use_one_pool_is_enough_for_it_and_shows_no_other(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
         root.pool("shared").create({"gpu": 1})
