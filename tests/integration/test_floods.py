@@ -124,6 +124,9 @@ def flood(node, seconds):
     return [threading.Thread(target=run, args=(name, random.Random(f"{SEED} {name}"))) for name in floods]
 
 
+# The longest pause comes from "small items": a member decodes a whole read before it refuses the request. That takes
+# more CPU time while other clusters compete for memory and caches.
+@pytest.mark.timed
 @pytest.mark.parametrize("seconds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_floods_by_each_protocol(make_cluster, seconds):
     (node,) = make_cluster(size=1).start().nodes
