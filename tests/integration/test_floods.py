@@ -125,7 +125,7 @@ def flood(node, seconds):
 
 
 # The longest pause comes from "small items": a member decodes a whole read before it refuses the request. That takes
-# more CPU time while other clusters compete for memory and caches.
+# several times as much CPU time beside other clusters as on a quiet machine.
 @pytest.mark.timed
 @pytest.mark.parametrize("seconds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_floods_by_each_protocol(make_cluster, seconds):
