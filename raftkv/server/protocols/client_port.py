@@ -119,6 +119,7 @@ class ClientPort:
         self._transports: set[asyncio.Transport] = set()
         self._surplus: set[asyncio.Transport] = set()  # Connections accepted beyond client_connections_max.
         self._accepting: set[asyncio.Task[Any]] = set()
+        self.detectors: set[ProtocolDetector] = set()  # The connections whose first bytes are still awaited.
         self._sweep_at = _SWEEP_MIN
 
     async def start(self, *addresses: str) -> str:
@@ -140,7 +141,12 @@ class ClientPort:
         """Answer the calls in progress. Then end HTTP connections."""
         if self._http2_server is not None:
             await self._http2_server.finish_calls()
-        await self._http_server.finish_requests()
+        await self._http_server.finish_requests(self._has_new_connections)
+
+    def _has_new_connections(self) -> bool:
+        """Whether a connection has been accepted, but no protocol's handler has it yet."""
+        has_handshakes = isinstance(self._factory, TlsHandshakes) and bool(self._factory.running)
+        return bool(self._accepting or has_handshakes or self.detectors)
 
     def _stop_accepting(self) -> None:
         """Close the listening sockets.
@@ -264,6 +270,7 @@ class ProtocolDetector(asyncio.Protocol):
             stream.abort()
             return
         self._transport = stream
+        self._port.detectors.add(self)
         seconds = self._port.first_bytes_deadline_ms / 1000
         self._deadline = asyncio.get_running_loop().call_later(seconds, self._on_deadline)
 
@@ -321,6 +328,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._deadline.cancel()
             self._deadline = None
         self._transport = None
+        self._port.detectors.discard(self)
         self._port.budget.add(-len(self._seen))
         self._seen = b""
 

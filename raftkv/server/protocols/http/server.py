@@ -47,7 +47,7 @@ logger = logging.getLogger("raftkv.daemon.http.server")
 
 ALLOWED_METHODS: Final = ("GET", "HEAD")
 KEEP_ALIVE_S: Final = 75.0
-# At shutdown, a connection stays open for this long after its last response (see `finish_requests`).
+# At shutdown, a new or recently used connection gets this long for its next request (see `finish_requests`).
 NEXT_REQUEST_S: Final = 0.5
 FINISH_S_MAX: Final = 1.5
 FINISH_POLL_S: Final = 0.005
@@ -329,7 +329,7 @@ class _Connection(web.RequestHandler, BufferingConnection):
     """
 
     received: ReceivedBytes
-    used_at = 0.0  # The event loop's time at the last response, or infinity while a request is being handled.
+    used_at = 0.0  # The event loop's time at the last input or response, or infinity while a request is being handled.
 
     def data_received(self, data: bytes) -> None:
         # The connection was refused and is about to close, so further input is dropped.
@@ -339,6 +339,8 @@ class _Connection(web.RequestHandler, BufferingConnection):
         if data and not self.received.add(len(data)):
             self.end_unfinished(self.received.excess())
             return
+        # The connection is in use before its handler starts. If it were closed then, aiohttp would drop the body.
+        self.used_at = max(self.used_at, self._loop.time())
         super().data_received(data)
 
     @property
@@ -414,19 +416,25 @@ class HttpServer(web.Server):
         self._budget = budget
         self._bytes_max = bytes_max
 
-    async def finish_requests(self) -> None:
+    async def finish_requests(self, has_new_connections: Callable[[], bool]) -> None:
         """Close each connection after its current request. Waits at most FINISH_S_MAX.
 
         Closing an idle connection would lose a request that the client is just sending. So a recently used connection
         stays open for one more request, whose response tells the client that the connection closes.
+
+        The same holds for the first request of a connection that the port has not handed over yet.
+        `has_new_connections` says whether there are any.
         """
         loop = asyncio.get_running_loop()
-        ends = loop.time() + FINISH_S_MAX
-        while self.connections and loop.time() < ends:
+        began = loop.time()
+        while loop.time() < began + FINISH_S_MAX:
             for connection in self.connections:
                 if not isinstance(connection, _Connection) or connection.used_at + NEXT_REQUEST_S <= loop.time():
                     connection.close()
+            # The check comes after the sleep, because the event loop reports an accepted connection an iteration later.
             await asyncio.sleep(FINISH_POLL_S)
+            if not self.connections and not (loop.time() < began + NEXT_REQUEST_S and has_new_connections()):
+                return
 
     def __call__(self) -> web.RequestHandler:
         connection = _Connection(self, loop=self._loop, **self._kwargs)

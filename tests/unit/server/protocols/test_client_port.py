@@ -26,10 +26,12 @@ from raftkv.server.api.status import HealthCheckStats, MemberStatus
 from raftkv.server.protocols.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
 from raftkv.server.protocols.http.server import PATHS, build_http_server
 from raftkv.server.replica.reconfiguration import read_request
+from raftkv.server.transport.tls import TlsContexts
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, failure
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
+from tests.unit.server.transport.test_tls import Authority
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
@@ -678,6 +680,7 @@ def test_ended_connections_are_not_kept(run: Run) -> None:
             for _ in range(300):
                 await rig.ask(b"\x00")
             assert len(rig.port._transports) <= 64
+            assert not rig.port.detectors
             assert rig.port.connections_open == 0
             assert rig.port.connections_accepted == 300
 
@@ -717,6 +720,76 @@ def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Ru
             await finishing
             for _, one in (kept, idle, recent, native):
                 one.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("sent_before", [0, len("GET /livez")], ids=["nothing", "half a head"])
+@pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "in the backlog"])
+def test_a_member_that_stops_waits_for_the_first_request_of_a_new_connection(run, is_accepted, sent_before):
+    """Its client may come from another member that has just stopped."""
+
+    async def scenario():
+        async with opened() as rig:
+            with socket.create_connection(rig.address) as new:
+                new.sendall(request("/livez")[:sent_before])
+                await until(lambda: not is_accepted or rig.port.connections_open)
+                await rig.port.begin_shutdown()
+                finishing = asyncio.create_task(rig.port.finish_calls())
+                await asyncio.sleep(0.05)
+                assert not finishing.done()
+                new.sendall(request("/livez")[sent_before:])
+                await finishing
+                assert parts(new.recv(1000, socket.MSG_DONTWAIT))[0] == 200
+
+    run(scenario())
+
+
+def test_a_member_that_stops_waits_for_a_tls_handshake(run, tmp_path):
+    contexts = TlsContexts(Authority(tmp_path).files("localhost"))
+
+    async def scenario():
+        async with opened(tls=contexts) as rig:
+            reader, writer = await rig.connect()
+            await rig.port.begin_shutdown()
+            finishing = asyncio.create_task(rig.port.finish_calls())
+            await asyncio.sleep(0.05)
+            assert not finishing.done()
+            await writer.start_tls(contexts.client(), server_hostname="localhost")
+            writer.write(request("/livez"))
+            assert parts(await read_to_end(reader))[0] == 200
+            writer.close()
+            await finishing
+
+    run(scenario())
+
+
+def test_a_silent_connection_does_not_keep_a_member_from_stopping(run):
+    async def scenario():
+        async with opened(first_bytes_deadline_ms=3_600_000) as rig:
+            with socket.create_connection(rig.address):
+                await rig.port.begin_shutdown()
+                await rig.port.finish_calls()
+                assert rig.port.connections_open == 1
+
+    run(scenario())
+
+
+def test_a_member_that_stops_reads_the_body_of_a_request_whose_handler_has_not_started(run):
+    async def scenario():
+        async with opened() as rig:
+            reader, writer = await rig.connect()
+            await until(lambda: rig.port.connections_open)
+            (transport,) = rig.port._transports
+            body = json.dumps({"remove": ["n2"]})
+            headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nConnection: close\r\n"
+            # The head arrives in the same iteration of the event loop in which the shutdown looks for idle connections.
+            transport.get_protocol().data_received(request("/members", "POST", headers))
+            asyncio.get_running_loop().call_later(0.02, writer.write, body.encode())
+            await rig.port.finish_calls()
+            assert rig.changes == [{"remove": ["n2"]}]
+            assert parts(await read_to_end(reader))[0] == 200
+            writer.close()
 
     run(scenario())
 
