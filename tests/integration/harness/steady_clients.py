@@ -274,7 +274,9 @@ class JsonClient:
             endpoint = self._endpoints[0]
             try:
                 return await self._session.request(method, f"http://{endpoint}{path}", json=body)
-            except (aiohttp.ClientConnectorError, aiohttp.ServerDisconnectedError):
+            except aiohttp.ClientError as error:
+                if not is_closed_connection(error):
+                    raise
                 if self._endpoints[0] == endpoint:
                     self._endpoints.append(self._endpoints.pop(0))
 
@@ -337,6 +339,15 @@ class JsonClient:
                 assert int(result["TTL"]) > 0, result
                 succeeded()
             await asyncio.sleep(PERIOD_S)
+
+
+def is_closed_connection(error: aiohttp.ClientError) -> bool:
+    """Whether the connection was refused, or had ended in order. A reset by the member has an `errno`, and is an error.
+
+    If aiohttp sees the end after it took the connection from its pool and before it writes, it makes up a reset itself.
+    """
+    is_unsent = isinstance(error.__cause__, ConnectionResetError) and error.__cause__.errno is None
+    return is_unsent or isinstance(error, (aiohttp.ClientConnectorError, aiohttp.ServerDisconnectedError))
 
 
 def encoded(text: str) -> str:
