@@ -154,3 +154,6 @@ DIRECTORY_LOST: Final = "this member has lost its data directory"
 # texts can follow DIRECTORY_LOST in the error message.
 DIRECTORY_MOVED: Final = "Its files still exist"
 NOT_SAVED_YET: Final = "Do not stop this process"
+# A line of `damaged/found`, and so of the status. A store with unusable checksums gets new ones when it is opened, and
+# only this line shows it afterwards.
+UNCHECKED_STORE: Final = "its store cannot be checked and is served as it is, so replace this member"

@@ -65,6 +65,22 @@ def test_doctor_remembers_a_store_that_cannot_be_checked(make_cluster):
     assert b"cannot be checked" in diagnosis_after_restart()
 
 
+def test_doctor_of_a_directory_remembers_a_store_that_cannot_be_checked(make_cluster):
+    """It gives the store new checksums, so that the member could not notice it any more."""
+    (node,) = make_cluster(size=1).start().nodes
+    node.terminate()
+    doctor = ("doctor", "--data-dir", str(node.data_directory))
+    assert b"cannot be checked" not in run_raftkv(*doctor).stdout
+    damage(store_of(node).with_name("store.lmdb-sums"), 0)
+    for _ in range(2):
+        output = run_raftkv(*doctor).stdout
+        assert output.count(b"cannot be checked") == 1
+        assert b"log up to index" in output, "the survivor of a lost majority is chosen by it"
+    node.start()
+    node.wait_ready()
+    assert b"cannot be checked" in run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
+
+
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""

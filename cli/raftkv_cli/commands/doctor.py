@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Mapping
 
 from raftkv.client.results import Member
-from raftkv.client.sansio.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
+from raftkv.client.sansio.diagnosis import KEEP_DATA, NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv_cli import exit_codes
@@ -179,10 +179,6 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         text, _, repair = error.message.rpartition("; ")
         return subject, [Finding(PROBLEM, subject, text, repair)], True
     findings, membership = find_foreign_files(path), None
-    findings += [
-        Finding(NOTICE, subject, f"damage was found: {line}", "check the disk and the memory")
-        for line in read_notes(path)
-    ]
     try:
         membership = load_membership(path)
         if membership is None and any(path.glob("wal/*.wal")):
@@ -220,6 +216,11 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         findings.append(Finding(PROBLEM, subject, error.message, ""))
     except OSError as error:
         findings.append(Finding(PROBLEM, subject, with_repair(error), ""))
+    # The notes are read last, because the inspection can add one, and puts the end of the log into `subject`.
+    findings += [
+        Finding(NOTICE, subject, f"damage was found: {line}", f"check the disk and the memory; {KEEP_DATA}")
+        for line in read_notes(path)
+    ]
     return subject, findings + check_machine(path, subject), True
 
 

@@ -7,7 +7,14 @@ it.
 from typing import Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
-from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET, SECOND_CLUSTER, WAITS_TO_JOIN
+from raftkv.wire.protocol import (
+    DIRECTORY_LOST,
+    DIRECTORY_MOVED,
+    NOT_SAVED_YET,
+    SECOND_CLUSTER,
+    UNCHECKED_STORE,
+    WAITS_TO_JOIN,
+)
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -513,6 +520,8 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
             "it repairs what it can; check the disk and the memory of its machine, "
             "then delete `damaged` in its data directory"
         )
+        if any(line.endswith(UNCHECKED_STORE) for line in damage):
+            repair = f"it cannot repair an unchecked store: replace it as in docs/members.md, but {KEEP_DATA}"
         found.append(Finding(NOTICE, row["name"], text, repair))
     if dropped := row.get("log_lines_dropped"):
         text = f"has dropped {dropped} lines of its log output since its start"

@@ -49,6 +49,7 @@ from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.peers import PeerTransport
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.wal import Wal
+from raftkv.wire.protocol import UNCHECKED_STORE
 from raftkv.wire.settings import settings_of
 
 log = logging.getLogger("raftkv")
@@ -168,7 +169,7 @@ class Member:
             )
             on_error.callback(self.storage.store.close)
             if self.storage.was_unchecked:
-                note(directory.path, "its store cannot be checked and is served as it is, so replace this member")
+                note(directory.path, UNCHECKED_STORE)
             store, initial = self.storage.store, membership.initial_configuration()
             directory.check_parts(membership, files.replay.identity, store.cluster_id)
             wal, recovered, saved = open_state(

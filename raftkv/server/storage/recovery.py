@@ -20,6 +20,7 @@ from raftkv.errors import ConfigError, Corruption, NoSpace, RaftKVError
 from raftkv.server.raft.configurations import decode_configuration
 from raftkv.server.raft.messages import Configuration, HardState, SnapshotMeta
 from raftkv.server.storage import audit_notes, json_files
+from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership, load_membership, save_former_addresses, save_membership
 from raftkv.server.storage.replacement import (
@@ -44,6 +45,7 @@ from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.recovery import Recovered, contents
 from raftkv.server.wal.wal import Wal
+from raftkv.wire.protocol import UNCHECKED_STORE
 from raftkv.wire.settings import Settings, settings_of
 
 TERMS_SKIPPED: Final = 1  # The new cluster's first term is this much higher than the old cluster's last term.
@@ -142,7 +144,10 @@ def _open_usable_store(
         # Do not open the store, because that would create the file.
         return empty, f"{directory.store_file} is missing or empty"
     try:
-        store = _open_store(directory, limits)
+        keyspace = _open_keyspace(directory, limits)
+        if keyspace.was_unchecked:
+            note(directory.path, UNCHECKED_STORE)
+        store = Store.open(keyspace, limits)
     except Corruption as error:
         recovered = _read_log(directory, membership, empty) if keep_log else None
         if recovered is None or recovered.log_start_index or recovered.lacks_before:
@@ -159,8 +164,8 @@ def _has_store_file(directory: DataDirectory) -> bool:
     return directory.store_file.exists() and directory.store_file.stat().st_size > 0
 
 
-def _open_store(directory: DataDirectory, limits: Limits) -> Store:
-    """Verify and open the store of a stopped member. Raises Corruption."""
+def _open_keyspace(directory: DataDirectory, limits: Limits) -> LmdbKeyspace:
+    """Verify and open the store file of a stopped member. Raises Corruption."""
     # Read the file once to bring it into the page cache. LMDB reads page by page without read-ahead, which takes thirty
     # times as long from disk.
     with directory.store_file.open("rb") as file:
@@ -179,7 +184,7 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
                 " within values, which are then wrong"
             )
         raise Corruption(message, details={"found": found}) from error
-    return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
+    return LmdbKeyspace.open(str(directory.store_file), limits)
 
 
 def recover(
@@ -392,7 +397,7 @@ def _revision_in(directory: DataDirectory, limits: Limits) -> Revision:
     """The revision of the store of a stopped member; 0 if it has none, or one that cannot be read."""
     with contextlib.suppress(RaftKVError, OSError):
         if _has_store_file(directory):
-            with contextlib.closing(_open_store(directory, limits)) as store:
+            with contextlib.closing(Store.open(_open_keyspace(directory, limits), limits)) as store:
                 return store.revision
     return 0
 

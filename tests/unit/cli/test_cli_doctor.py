@@ -12,7 +12,7 @@ from raftkv.client.sansio import diagnosis
 from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.errors import AuthFailed, UserEmpty
 from raftkv.server.support.repairs import user_name
-from raftkv.wire.protocol import DIRECTORY_LOST, SECOND_CLUSTER, WAITS_TO_JOIN
+from raftkv.wire.protocol import DIRECTORY_LOST, SECOND_CLUSTER, UNCHECKED_STORE, WAITS_TO_JOIN
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 
 
@@ -123,6 +123,12 @@ def test_a_missing_backup_is_noticed(days, texts):
             MEMBERS,
             "the last at a bit",
             "check the disk and the memory",
+        ),
+        (
+            [row(1, "leader", damage_found=[f"2026-01-01T00:00:00Z {UNCHECKED_STORE}", "a bit"])],
+            MEMBERS,
+            "the last at a bit",
+            "replace it as in docs/members.md",
         ),
         ([row(1, "leader"), row(2, version="0.1.0")], MEMBERS, "0.1.0, 0.2.0", "upgrade"),
         (HEALTHY, [*MEMBERS, member(4, address="", voter=False)], "not reported", "raftkv member remove n4"),
