@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, Awaitable, ClassVar, Final, Sequence, TypeAlias
 
 from raftkv import AsyncClaim, AsyncJobClaim, AsyncJobs, AsyncQueue, Job
+from raftkv.client.recipes.jobs.model.job import RETURN_PAUSE_MAX_S, SUBMITTED
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.checkers.locks import HOLD, check_exclusion
 from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, DRAINED, PUT, WRITE, check_queue
@@ -53,6 +54,14 @@ async def is_empty(queue: Queue) -> bool:
     if isinstance(queue, AsyncQueue):
         return not await queue.length()
     return all(job.has_ended for job in await queue.list())
+
+
+async def drain_seconds(queue: Queue) -> float:
+    """The time for working off the rest. A job that was given back many times in a row first waits for its delay."""
+    with suppress(RaftKVError):
+        if isinstance(queue, AsyncJobs) and any(job.state == SUBMITTED for job in await queue.list()):
+            return DRAIN_S + RETURN_PAUSE_MAX_S
+    return DRAIN_S
 
 
 class Queues(Workload):
@@ -158,16 +167,17 @@ class Queues(Workload):
     async def finish(self) -> None:
         """Works off the rest. All sessions go on meanwhile, so what one has claimed without knowing it would stay."""
         drainers = enumerate(self.clients[:DRAINERS], self.first_process)
-        if all(await asyncio.gather(*(self._drain(process, client) for process, client in drainers))):
+        drain_s = await drain_seconds(self._queue(self.first_process, self.clients[0]))
+        if all(await asyncio.gather(*(self._drain(process, client, drain_s) for process, client in drainers))):
             now_ns = self.context.recorder.now_ns()
             self.context.recorder.record_observation(Operation(self.first_process, DRAINED, self.key), now_ns, now_ns)
         else:
-            self.context.problems.append(f"{self.name}: not worked off {DRAIN_S:g} s after healing")
+            self.context.problems.append(f"{self.name}: not worked off {drain_s:g} s after healing")
 
-    async def _drain(self, process: int, client: Client) -> bool:
+    async def _drain(self, process: int, client: Client, drain_s: float) -> bool:
         """Whether the queue became empty in time."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + DRAIN_S
+        deadline = loop.time() + drain_s
         while loop.time() < deadline:
             queue = self._queue(process, client)
             if (claim := await self._claim(process, queue)) is not None:
