@@ -9,6 +9,7 @@ cancelled.
 
 import asyncio
 import random
+from collections.abc import Set
 from contextlib import suppress
 from typing import Any, Awaitable, ClassVar, Final, Sequence, TypeAlias
 
@@ -49,19 +50,19 @@ def attempt_of(claim: Claim) -> float:
     return float(claim.job.history[-1]["when"])
 
 
-async def is_empty(queue: Queue) -> bool:
-    """Whether no item is left, claimed or not. Raises RaftKVError."""
+async def is_empty(queue: Queue, besides: Set[str]) -> bool:
+    """Whether no item is left, claimed or not, besides the jobs with these ids. Raises RaftKVError."""
     if isinstance(queue, AsyncQueue):
         return not await queue.length()
-    return all(job.has_ended for job in await queue.list())
+    return all(job.has_ended or job.id in besides for job in await queue.list())
 
 
-async def drain_seconds(queue: Queue) -> float:
-    """The time for working off the rest. A job that was given back many times in a row first waits for its delay."""
-    with suppress(RaftKVError):
-        if isinstance(queue, AsyncJobs) and any(job.state == SUBMITTED for job in await queue.list()):
-            return DRAIN_S + RETURN_PAUSE_MAX_S
-    return DRAIN_S
+async def delayed_jobs(queue: Queue) -> set[str]:
+    """The ids of the jobs that were given back so many times in a row that they wait before they are queued again."""
+    with suppress(RaftKVError):  # then no job gets more time
+        if isinstance(queue, AsyncJobs):
+            return {job.id for job in await queue.list() if job.state == SUBMITTED}
+    return set()
 
 
 class Queues(Workload):
@@ -166,25 +167,28 @@ class Queues(Workload):
 
     async def finish(self) -> None:
         """Works off the rest. All sessions go on meanwhile, so what one has claimed without knowing it would stay."""
-        drainers = enumerate(self.clients[:DRAINERS], self.first_process)
-        drain_s = await drain_seconds(self._queue(self.first_process, self.clients[0]))
-        if all(await asyncio.gather(*(self._drain(process, client, drain_s) for process, client in drainers))):
-            now_ns = self.context.recorder.now_ns()
-            self.context.recorder.record_observation(Operation(self.first_process, DRAINED, self.key), now_ns, now_ns)
-        else:
-            self.context.problems.append(f"{self.name}: not worked off {drain_s:g} s after healing")
+        healed = asyncio.get_running_loop().time()
+        delayed = await delayed_jobs(self._queue(self.first_process, self.clients[0]))
+        # Only the jobs that are delayed now get more time, so a delay does not hide a slow queue.
+        for seconds, besides in (DRAIN_S, delayed), (DRAIN_S + RETURN_PAUSE_MAX_S, set()):
+            drainers = enumerate(self.clients[:DRAINERS], self.first_process)
+            drains = [self._drain(process, client, healed + seconds, besides) for process, client in drainers]
+            if not all(await asyncio.gather(*drains)):
+                self.context.problems.append(f"{self.name}: not worked off {seconds:g} s after healing")
+                return
+        now_ns = self.context.recorder.now_ns()
+        self.context.recorder.record_observation(Operation(self.first_process, DRAINED, self.key), now_ns, now_ns)
 
-    async def _drain(self, process: int, client: Client, drain_s: float) -> bool:
-        """Whether the queue became empty in time."""
+    async def _drain(self, process: int, client: Client, deadline: float, besides: Set[str]) -> bool:
+        """Whether the queue became empty in time, besides the jobs with these ids."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + drain_s
         while loop.time() < deadline:
             queue = self._queue(process, client)
             if (claim := await self._claim(process, queue)) is not None:
                 await self._acknowledge(process, claim)
                 continue
             with suppress(RaftKVError):
-                if await is_empty(queue):
+                if await is_empty(queue, besides):
                     return True
         return False
 
