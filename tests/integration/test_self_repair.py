@@ -81,6 +81,16 @@ def test_doctor_of_a_directory_remembers_a_store_that_cannot_be_checked(make_clu
     assert b"cannot be checked" in run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
 
 
+def test_a_recovered_member_remembers_a_store_that_cannot_be_checked(make_cluster):
+    (node,) = make_cluster(size=1).start().nodes
+    node.terminate()
+    damage(store_of(node).with_name("store.lmdb-sums"), 0)
+    assert run_raftkv("recover", "--data-dir", str(node.data_directory), "--yes").returncode == 0
+    node.start()
+    node.wait_ready()
+    assert b"cannot be checked" in run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
+
+
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""
