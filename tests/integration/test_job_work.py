@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -72,10 +73,22 @@ class Site:
         path = self.folder / name
         return int(wait_until(lambda: path.exists() and path.read_text(), f"the file {name}", deadline_s=60))
 
+    def supervisors(self):
+        """The pids of the supervisors of its jobs, also of those whose worker has ended."""
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # it has ended, or belongs to another user
+                is_here = (process / "cwd").readlink() == self.folder.resolve()
+                if is_here and b"job_work.supervisor" in (process / "cmdline").read_bytes():
+                    found.append(int(process.name))
+        return found
+
     def close(self):
         for worker in self.workers:
             worker.kill()
             print(worker.log_text())
+        # A job that is still ending needs its files, and keeps its worker's name from the next test.
+        wait_until(lambda: not self.supervisors(), "the end of the jobs", seen=self.supervisors)
 
 
 @pytest.fixture
