@@ -1,11 +1,13 @@
 """How much work a call is, counted and not measured, so that a test of it gives the same result on every machine."""
 
 import sys
-from typing import Any, Callable
+from contextlib import contextmanager
+from typing import Any, Callable, Iterator
 
 
-def lines_of(function: Callable[..., object], *arguments: Any) -> int:
-    """The number of lines that the call executes."""
+@contextmanager
+def counting_lines(counts: list[int]) -> Iterator[None]:
+    """Appends the number of lines that are executed in the calls of the block, and in other tasks while it awaits."""
     lines = 0
 
     def count(frame: Any, event: str, argument: Any) -> Any:
@@ -16,7 +18,15 @@ def lines_of(function: Callable[..., object], *arguments: Any) -> int:
     before = sys.gettrace()
     sys.settrace(count)
     try:
-        function(*arguments)
+        yield
     finally:
         sys.settrace(before)
-    return lines
+    counts.append(lines)
+
+
+def lines_of(function: Callable[..., object], *arguments: Any) -> int:
+    """The number of lines that the call executes."""
+    counts: list[int] = []
+    with counting_lines(counts):
+        function(*arguments)
+    return counts[0]

@@ -1,11 +1,10 @@
 """No request holds a member for longer than a heartbeat interval, however many keys it is about.
 
-CPU time of the thread is measured, so that a busy machine does not matter. In one go, each of these took several times
-as long as is allowed.
+The lines that a turn of the loop executes are counted. Even the CPU time of a turn varies threefold between runs,
+with page faults and garbage collection. Work inside of LMDB and msgpack is not counted.
 """
 
 import asyncio
-import time
 from typing import Any
 
 import pytest
@@ -25,11 +24,12 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.pools import CREATE, POOL_REQUEST, POOL_SET
 from raftkv.wire.protocol import ACK, new_packer
+from tests.unit.line_count import counting_lines
 from tests.unit.server.protocols.native.test_connection import NativeClient
 from tests.unit.server.store.stores import ranged
 
 KEYS = 30_000
-HEARTBEAT_S = 0.1
+TURN_LINES_MAX = 250_000  # These take about 40 ms, and a heartbeat interval is 100 ms.
 ALL = (b"k/", b"k0")
 EXISTS = [GREATER, COMPARE_VERSION, b"k/", 0, b"k0"]
 
@@ -52,8 +52,8 @@ def failures(answers: list[Any]) -> list[Any]:
     return [answer for _, answer in answers if answer[0]]
 
 
-class TimedClient(NativeClient):
-    """Sends requests, and measures the turns of the member's loop."""
+class CountingClient(NativeClient):
+    """Sends requests, and counts the lines in the turns of the member's loop."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,43 +61,41 @@ class TimedClient(NativeClient):
         self._sequence = 0
         self.greet()
 
-    async def longest_turn_s(self, commands: list[list[Any]]) -> float:
+    async def longest_turn(self, commands: list[list[Any]]) -> int:
         frames = [self._pack([0, 0, [ACK, self._sequence + 1, self._sequence == 0]])]
         for number, command in enumerate(commands):
             is_write = command[0] < 64
             self._sequence += is_write
             numbered = [command[0], self._sequence, *command[2:]] if is_write else command
             frames.append(self._pack([number + 1, 60_000, numbered]))
-        times: list[float] = []
+        lines: list[int] = []
         data = b"".join(frames)
         for start in range(0, len(data), 65_536):
-            began = time.thread_time()
-            self.connection.data_received(data[start : start + 65_536])
-            times.append(time.thread_time() - began)
+            with counting_lines(lines):
+                self.connection.data_received(data[start : start + 65_536])
         answers: list[Any] = []
         while len(answers) < len(commands):
-            began = time.thread_time()
-            self.member.turn()
-            times.append(time.thread_time() - began)
-            began = time.thread_time()
-            await asyncio.sleep(0)  # requests that waited for the answers to others
-            times.append(time.thread_time() - began)
+            with counting_lines(lines):
+                self.member.turn()
+            with counting_lines(lines):
+                await asyncio.sleep(0)  # requests that waited for the answers to others
             answers += self.take_answers()
         assert not failures(answers)
-        return max(times)
+        return max(lines)
 
 
 @pytest.mark.slow
+@pytest.mark.plain_build
 def test_no_request_holds_a_member_for_a_heartbeat() -> None:
     async def main() -> None:
-        client = TimedClient()
-        await client.longest_turn_s([[LEASE_GRANT, 0, lease, 60_000] for lease in (7, 8)])
+        client = CountingClient()
+        await client.longest_turn([[LEASE_GRANT, 0, lease, 60_000] for lease in (7, 8)])
         for start in range(0, KEYS, 1_000):
             names = [b"k/%06d" % number for number in range(start, start + 1_000)]
-            await client.longest_turn_s([[PUT, 0, name, b"v" * 20, 7 * (start < KEYS // 2), 0] for name in names])
+            await client.longest_turn([[PUT, 0, name, b"v" * 20, 7 * (start < KEYS // 2), 0] for name in names])
         assert client.member.storage.store.read(ranged(*ALL, flags=COUNT_ONLY))[4] == KEYS
-        held_s = {name: await client.longest_turn_s(commands) for name, commands in REQUESTS.items()}
-        assert not {name: seconds for name, seconds in held_s.items() if seconds > HEARTBEAT_S}, held_s
+        lines = {name: await client.longest_turn(commands) for name, commands in REQUESTS.items()}
+        assert not {name: count for name, count in lines.items() if count > TURN_LINES_MAX}
         assert client.member.storage.store.read(ranged(*ALL, flags=COUNT_ONLY))[4] == 0
 
     asyncio.run(main())
