@@ -11,6 +11,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
+from raftkv_cli.job_work.attempt import SUPERVISOR
 from raftkv_cli.job_work.state import Held, Record
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
@@ -79,7 +80,7 @@ class Site:
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # it has ended, or belongs to another user
                 is_here = (process / "cwd").readlink() == self.folder.resolve()
-                if is_here and b"job_work.supervisor" in (process / "cmdline").read_bytes():
+                if is_here and SUPERVISOR.encode() in (process / "cmdline").read_bytes():
                     found.append(int(process.name))
         return found
 
@@ -247,6 +248,7 @@ def test_a_second_signal_ends_a_stopping_worker_unless_it_is_sighup(site, second
     worker.send(signal.SIGTERM)
     worker.wait_logged("a second signal ends")
     worker.send(second)
+    assert site.supervisors(), "the job goes on, and `close` has to wait for it"
     (site.folder / "go").touch()
     assert worker.wait_exit(30) == code
     assert site.jobs.show(job_id).state == ("queued" if code == 0 else "running")
