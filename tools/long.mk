@@ -10,9 +10,10 @@ test-long-units: $(DEV)
 	$(LONG_PYTEST) $(PARALLEL) -m "(slow_units or simulations) and long"
 test-long-processes: $(DEV) network-tools
 	$(LONG_PYTEST) $(PARALLEL) -m "(processes or timed) and long and not (patroni or crowd or merges)"
-# Up to 600 clients in one process renew leases of two seconds. That process needs a core of its own.
+# These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
+# its own. Celery's workers need both cores to get work done before they are killed.
 test-long-crowds: $(DEV) network-tools
-	$(LONG_PYTEST) -m "timed and long and crowd"
+	$(LONG_PYTEST) -m "(processes or timed) and long and crowd"
 test-long-torch: network-tools
 	@$(MAKE) test-torch ONLY=long
 

@@ -363,7 +363,8 @@ def test_flower_shows_workers_and_tasks(tasks, start, monkeypatch):
 
 
 @pytest.mark.long
-def test_each_effect_once_while_workers_and_members_fail(make_cluster, tmp_path, monkeypatch):
+@pytest.mark.crowd
+def test_each_effect_once_while_workers_and_members_fail(make_cluster, tmp_path, monkeypatch, request):
     """10,000 short tasks, and 20 that take longer than the lease."""
     cluster = make_cluster().start()
     monkeypatch.setenv("TEST_ENDPOINTS", cluster.endpoints)
@@ -375,6 +376,12 @@ def test_each_effect_once_while_workers_and_members_fail(make_cluster, tmp_path,
         arguments = ("worker", "-l", "info", "-c", "2", "-n", f"{time.time_ns()}@test", "--prefetch-multiplier", "4")
         workers.append(Worker(cluster, tmp_path, *arguments))
 
+    def kill_running_workers():
+        for each in workers:
+            if each.process.poll() is None:
+                each.kill()
+
+    request.addfinalizer(kill_running_workers)
     program = """
 from tests.integration.celery_tasks import app, effect
 with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
@@ -390,7 +397,7 @@ with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
     for _ in range(3):
         add_worker()
     with raftkv.Client(cluster.endpoints, timeout=60) as kv:
-        ends_at, seen = time.monotonic() + 1_200, []
+        ends_at, seen = time.monotonic() + 500, []  # before the deadline of a long test, which shows no progress
         while (count := kv.count("celery/r/celery-task-meta-")) < len(ids):
             assert time.monotonic() < ends_at, f"{count} of {len(ids)}: {seen}"
             time.sleep(chance.uniform(1, 5))

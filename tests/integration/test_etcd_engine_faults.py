@@ -42,6 +42,7 @@ def cluster():
         yield cluster
 
 
+@pytest.mark.crowd
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
 async def test_recipe(cluster, name, tmp_path):
     await run_workloads([name], [LeaderStoppedAndRestarted(cluster), LeaderKilled(cluster)], tmp_path, clients=20)

@@ -27,8 +27,8 @@ def told(result: Result) -> str:
         # Proxies share this process and its interpreter lock with the clients. On a busy machine heartbeats come too
         # late.
         (NAMESPACES, "kill,pause,partition", 10.0),
-        pytest.param(PROXIES, "kill,pause,partition", 10.0, marks=pytest.mark.long),
-        pytest.param(NAMESPACES, "all", 40.0, marks=pytest.mark.long),
+        pytest.param(PROXIES, "kill,pause,partition", 10.0, marks=[pytest.mark.long, pytest.mark.crowd]),
+        pytest.param(NAMESPACES, "all", 40.0, marks=[pytest.mark.long, pytest.mark.crowd]),
     ],
 )
 def test_a_mix_of_faults_breaks_no_promise(tmp_path, machines, nemesis, time_s):
