@@ -29,4 +29,6 @@ def lines_of(function: Callable[..., object], *arguments: Any) -> int:
     counts: list[int] = []
     with counting_lines(counts):
         function(*arguments)
-    return counts[0]
+    with counting_lines(counts):
+        pass  # leaving a block takes lines, too
+    return counts[0] - counts[1]
