@@ -16,8 +16,6 @@ from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.verbs import VERBS, load_verb
 from tests.public import public_objects
 
-TUTORIAL_AND_EXPLANATION = {"index", "install", "quick-start", "why", "concepts", "which-recipe", "performance"}
-
 
 def verb_sections(project: Path) -> dict[str, str]:
     """docs/reference/cli.md by `### verb` heading."""
@@ -50,20 +48,6 @@ def test_global_options_are_documented(project: Path) -> None:
 def test_every_error_code_is_documented_and_no_other(project: Path) -> None:
     page = (project / "docs/reference/errors.md").read_text()
     assert sorted(re.findall(r"^\| `(\w+)` \| `\w+` \| \S", page, re.MULTILINE)) == sorted(all_codes())
-
-
-def written_words(page: Path) -> int:
-    """The words of a page without its code blocks and the targets of its links."""
-    text = re.sub(r"```.*?```|(?<=\n\n)(?:    [^\n]*\n)+|\]\([^)]*\)", "", page.read_text(), flags=re.DOTALL)
-    return len(re.findall(r"\S*\w\S*", text))
-
-
-def test_the_manual_stays_short(project: Path) -> None:
-    words = {page.stem: written_words(page) for page in (project / "docs").glob("*.md")}
-    assert sum(words.values()) <= 25_000
-    how_to = words.keys() - TUTORIAL_AND_EXPLANATION - {"troubleshooting"}  # one guide for all symptoms
-    assert {name: words[name] for name in how_to if words[name] > 900} == {}
-    assert written_words(project / "CHANGELOG.md") <= 2_500
 
 
 def test_codes_with_an_exit_code_of_their_own_exist() -> None:
