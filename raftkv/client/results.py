@@ -95,7 +95,7 @@ class DeleteResult(NamedTuple):
 
 
 class RangeResult(NamedTuple):
-    """The keys of a range at one revision. To loop over the keys, use `kvs`.
+    """The keys of a range at one revision. To loop over the keys or to count them, use `kvs`.
 
     The result is true if the range has any key, and `key in result` says whether `kvs` has that key.
 
@@ -119,13 +119,6 @@ class RangeResult(NamedTuple):
             return item in self.kvs
         key = item.encode() if isinstance(item, str) else item
         return any(kv.key == key for kv in self.kvs)
-
-    def __len__(self) -> int:
-        # The length of the tuple is 4, which a program would take for the number of keys.
-        raise TypeError("a RangeResult has no len(): use len(result.kvs), or result.count")
-
-
-setattr(RangeResult, "_make", classmethod(tuple.__new__))  # noqa: B010 (the original, which `_replace` calls, uses len)
 
 
 class TxnResult(NamedTuple):

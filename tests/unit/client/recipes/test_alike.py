@@ -102,8 +102,11 @@ def test_the_truth_of_results(kv):
     found = kv.range(prefix="k")
     assert found and kv.range(prefix="k", count_only=True)
     assert "k" in found and b"k" in found and "l" not in found
-    with pytest.raises(TypeError, match="has no len"):
-        len(found)
+    match found:
+        case (kvs, more, count, revision):
+            assert [*reversed(found)] == [revision, count, more, kvs]
+        case _:
+            pytest.fail("a RangeResult is a sequence of four items")
     assert pickle.loads(pickle.dumps(found)) == copy.deepcopy(found) == found._replace(more=False) == (*found,)
     assert kv.delete_range("k", "l")
 
