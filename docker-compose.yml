@@ -21,8 +21,6 @@
 
 x-member: &member
   image: ${RAFTKV_IMAGE:-raftkv:local}
-  # Only n1 builds or pulls the image: parallel builds of one tag can collide.
-  pull_policy: never
   restart: unless-stopped
   # SIGTERM hands leadership over and syncs; that takes up to 5 s, SIGKILL comes after this.
   stop_grace_period: 15s
@@ -58,7 +56,8 @@ x-settings: &settings
 services:
   n1:
     <<: *member
-    pull_policy: if_not_present
+    # Only n1 builds or pulls the image, because parallel builds of one tag can collide. It has no pull_policy: with
+    # `missing`, `docker compose pull` would not update a tag that is present.
     build:
       context: .
       args:
@@ -72,12 +71,14 @@ services:
     volumes: ["n1:/var/lib/raftkv"]
   n2:
     <<: *member
+    pull_policy: never
     hostname: n2
     environment: {<<: *settings, RAFTKV_NAME: n2, RAFTKV_ADVERTISE: "n2:2379", RAFTKV_ADVERTISE_PEER: "n2:2380"}
     ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:${RAFTKV_PORT_N2:-2381}:2379"]
     volumes: ["n2:/var/lib/raftkv"]
   n3:
     <<: *member
+    pull_policy: never
     hostname: n3
     environment: {<<: *settings, RAFTKV_NAME: n3, RAFTKV_ADVERTISE: "n3:2379", RAFTKV_ADVERTISE_PEER: "n3:2380"}
     ports: ["${RAFTKV_PUBLISH:-127.0.0.1}:${RAFTKV_PORT_N3:-2383}:2379"]

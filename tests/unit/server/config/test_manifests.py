@@ -100,8 +100,15 @@ def test_kustomize_renders(folder: str) -> None:
 def test_compose_builds_its_image_once() -> None:
     """Parallel builds of one tag can collide, and the other members must not look for it in a registry."""
     shared, _, services = (PROJECT / "docker-compose.yml").read_text().partition("\nservices:\n")
-    assert "  build:" not in shared and "\n  pull_policy: never\n" in shared
-    assert services.count("  build:") == 1
+    first, _, others = services.partition("\n  n2:\n")
+    assert "  build:" not in shared + others and "  build:" in first
+    assert others.count("\n    pull_policy: never\n") == 2
+
+
+def test_compose_pull_updates_a_tag_that_is_present() -> None:
+    """Compose skips that for a service with the pull_policy `never` or `missing`."""
+    up_to_n2 = (PROJECT / "docker-compose.yml").read_text().partition("\n  n2:\n")[0]
+    assert not re.search(r"^ +pull_policy:", up_to_n2, re.M)
 
 
 def test_the_unit_of_a_worker_lets_cuda_load_its_kernel_module() -> None:
