@@ -13,3 +13,7 @@ folders.
 
 Each imports only what stands below it. older_clients/ has what serves only clients of earlier releases.
 """
+
+from raftkv.client.recipes.jobs.older_clients.pickles import register_former_modules
+
+register_former_modules()

@@ -13,7 +13,6 @@ would take twice as long.
 
 import os
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final, Iterable, Iterator, NamedTuple, Sequence
 
@@ -28,6 +27,7 @@ from raftkv.client.recipes.jobs.model.job import (
     SUCCEEDED,
     Job,
     is_excluded,
+    replaced,
     shortened,
     time_in,
 )
@@ -174,7 +174,7 @@ class Submitter:
                         f"name one of the jobs that it has made, such as {needed + '.1'!r}, or give both a cron"
                     )
             # A job can depend only on earlier jobs of this call, so there is no cycle.
-            known[job.id] = replace(job, waits_for=waits_for)
+            known[job.id] = replaced(job, waits_for=waits_for)
         return [known[job.id] for job in jobs]
 
     async def _refuse_cycle(self, job: Job, known: dict[str, Job]) -> None:

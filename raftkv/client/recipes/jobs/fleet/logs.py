@@ -1,9 +1,15 @@
 """Maintains `Job.logs`: where the output of each attempt is stored, and its last lines after a failure."""
 
-from dataclasses import replace
 from typing import Any, Final, Sequence
 
-from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, NOTE_BYTES_MAX, TEXT_BYTES_MAX, Job, shortened
+from raftkv.client.recipes.jobs.model.job import (
+    NAME_BYTES_MAX,
+    NOTE_BYTES_MAX,
+    TEXT_BYTES_MAX,
+    Job,
+    replaced,
+    shortened,
+)
 from raftkv.client.recipes.jobs.storage.table import is_claim
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.common.limits import KIB
@@ -103,4 +109,4 @@ def with_log(job: Job, entry: dict[str, Any]) -> Job:
 def _with_logs(job: Job, logs: list[dict[str, Any]]) -> Job:
     for old in [each for each in logs if "last_lines" in each][:-TAILS_MAX]:
         del old["last_lines"]
-    return replace(job, logs=logs)
+    return replaced(job, logs=logs)

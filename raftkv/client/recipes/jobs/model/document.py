@@ -27,10 +27,13 @@ FIELDS_LABEL: Final = "raftkv+fields"
 A client must write back each field in it that it does not know. This version knows none, so it keeps the whole text.
 Clients up to version 0.4.0 preserve it as an ordinary label.
 """
+UNKNOWN_FIELDS: Final = "_unknown_fields"
+"""The name of that text among the `vars` of a job whose document has it. It is not a field of the dataclass."""
 RESERVED_LABELS: Final = frozenset({*LATER_FIELDS, FIELDS_LABEL})
 
 _LATER: Final = frozenset[str]().union(*LATER_FIELDS.values())
 _KNOWN: Final = _LATER.union(FIRST_FIELDS)
+_later_values: Final = itemgetter(*_LATER)
 _common_values: Final = itemgetter("attempt", "attempts_max", "dead", "priority", "run_limit", "state")
 as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True, check_circular=False).encode
 
@@ -52,9 +55,9 @@ def encode(job: Mapping[str, Any], history: str = "") -> bytes:
     The result equals `as_json` of a dict with these fields, which is slower.
     """
     labels, payload, workers = job["labels"], job["payload"], job["workers"]
-    if any(map(job.get, _LATER.intersection(job))) or job.get("priority_before") is not None:
+    if any(_later_values(job)) or job["priority_before"] is not None:
         labels, workers = labels | reserved_labels(job), stored_workers(job)
-    if unknown := job.get("_unknown_fields"):
+    if unknown := job.get(UNKNOWN_FIELDS):
         labels = {**labels, FIELDS_LABEL: unknown}
     head, middle, tail = _common_parts(*_common_values(job), workers)
     # Python represents bytes that are not UTF-8 as lone surrogates. backslashreplace writes them as JSON escapes.
@@ -76,5 +79,5 @@ def decode(data: bytes) -> dict[str, Any]:
     if document["labels"] or document["workers"] != 1 or not has_texts:
         restore_fields(document)
         if FIELDS_LABEL in document["labels"]:
-            document["_unknown_fields"] = document["labels"].pop(FIELDS_LABEL)
+            document[UNKNOWN_FIELDS] = document["labels"].pop(FIELDS_LABEL)
     return document

@@ -7,15 +7,16 @@ or a time limit is over. document.py encodes a job.
 import json
 import re
 from collections import Counter
-from dataclasses import InitVar, dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import partial
 from itertools import dropwhile
+from operator import itemgetter
 from typing import Any, Callable, Final, Literal, Mapping, Sequence, TypeAlias, TypeVar, cast
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
 from raftkv.client.recipes.base.reports import as_text
-from raftkv.client.recipes.jobs.model.document import FIRST_FIELDS, decode, encode
+from raftkv.client.recipes.jobs.model.document import FIRST_FIELDS, UNKNOWN_FIELDS, decode, encode
 from raftkv.client.recipes.jobs.model.resources import DEMAND
 from raftkv.client.recipes.jobs.older_clients.documents import stored_workers
 from raftkv.client.results import KeyValue
@@ -212,11 +213,13 @@ class Job:
     scheduled: float = 0.0
     skipped: str = ""
     gap: list[float] = field(default_factory=list)
-    # The text of `document.FIELDS_LABEL`. `dataclasses.replace` passes an InitVar on, but `asdict` does not show it.
-    _unknown_fields: InitVar[str] = ""
 
-    def __post_init__(self, _unknown_fields: str) -> None:
-        vars(self)["_unknown_fields"] = _unknown_fields
+    def __setstate__(self, state: Mapping[str, Any] | list[Any]) -> None:
+        # A pickle of version 0.4.0 or older has a list of the values, and one of 0.5.0 lacks the unused fields.
+        values = dict(zip(_DEFAULTS, state, strict=False) if isinstance(state, list) else state)
+        if not values.get(UNKNOWN_FIELDS):
+            values.pop(UNKNOWN_FIELDS, None)
+        vars(self).update(vars(job_with(values)))
 
     def json(self) -> Any:
         """Parse the payload as JSON.
@@ -299,7 +302,7 @@ class Job:
 
     def at_revision(self, revision: Revision) -> "Job":
         """Return a copy of the job with the revision at which it was written."""
-        return _replace(self, revision=revision)
+        return replaced(self, revision=revision)
 
     def is_same(self, other: "Job") -> bool:
         """Whether both jobs were submitted with the same arguments."""
@@ -327,7 +330,7 @@ class Job:
         history = [*self.history, line]
         if len(history) > HISTORY_MAX:
             history = cut_history(history, HISTORY_MAX)
-        return _replace(self, state=state, history=history, **changes)
+        return replaced(self, state=state, history=history, **changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
         """Return the job with `user` added to the history entries that `old` does not have yet.
@@ -342,7 +345,7 @@ class Job:
             first -= 1
         name = shortened(user, NAME_BYTES_MAX)
         added = [line if line["who"] == NO_WORKER else {**line, "user": name} for line in self.history[first:]]
-        return _replace(self, history=[*self.history[:first], *added]) if added else self
+        return replaced(self, history=[*self.history[:first], *added]) if added else self
 
     def has_entry(self, entry: Mapping[str, Any]) -> bool:
         """Whether the history has this entry, with or without a user."""
@@ -355,7 +358,7 @@ class Job:
 
     def remarked(self, note: str) -> "Job":
         """Add a note to the history of a recurring job. That history is kept short, because every check reads it."""
-        return _replace(self, history=cut_history(self._noted(self.state, NO_WORKER, note, {}).history, REMARKS_MAX))
+        return replaced(self, history=cut_history(self._noted(self.state, NO_WORKER, note, {}).history, REMARKS_MAX))
 
     def released(self, who: str) -> "Job":
         """The job after `unblock`: queued, whatever it waited for.
@@ -375,7 +378,7 @@ class Job:
 
     def without_wait(self, who: str, note: str, **changes: Any) -> "Job":
         """Apply `changes`, which end one of the job's waits, and queue the job if it waits for nothing else."""
-        changed = _replace(self, **changes)
+        changed = replaced(self, **changes)
         return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
 
     @_named_as_state
@@ -417,7 +420,7 @@ class Job:
         if self.has_ended:
             raise JobState(f"job {self.id!r} has ended: it is {self.state}", details={"state": self.state})
         before = self.priority if self.priority_before is None else self.priority_before
-        return _replace(self, priority=priority, priority_before=None if before == priority else before)
+        return replaced(self, priority=priority, priority_before=None if before == priority else before)
 
     def begun(self, owners: list[str], who: str) -> "Job":
         """The job at the start of a new attempt by the workers `owners`."""
@@ -484,7 +487,7 @@ class Job:
         """
         if not result:
             return self
-        done = _replace(self, result=result)
+        done = replaced(self, result=result)
         if size_bytes_max(done) > DOCUMENT_BYTES_MAX and len(done.pack()) > DOCUMENT_BYTES_MAX:
             raise InvalidRequest(
                 f"the result of job {self.id!r} is too large: it has {len(result)} characters, and the job with its "
@@ -494,16 +497,16 @@ class Job:
 
 
 # `Job(...)` and `dataclasses.replace` make one call for each of the many fields, because the class is frozen.
-# `job_with` and `_replace` set the fields at once. They leave out the unused numbers and texts, whose defaults are
-# attributes of the class.
-_FIRST_DEFAULTS: Final = {name: getattr(Job, name, None) for name in FIRST_FIELDS}
+# `job_with` and `replaced` set the fields at once. Each field must be in `__dict__`, which serializers read.
+_DEFAULTS: Final = {each.name: getattr(Job, each.name, None) for each in fields(Job)}
+_later_values: Final = itemgetter(*(name for name in _DEFAULTS if name not in FIRST_FIELDS))
 
 
 def job_with(values: Mapping[str, Any]) -> Job:
-    """A faster `Job(**values)`. The job takes less memory too, and shares the names of its fields with other jobs."""
+    """A faster `Job(**values)`. `values` may also have UNKNOWN_FIELDS."""
     job = object.__new__(Job)
     own = {
-        **_FIRST_DEFAULTS, "labels": {}, "owners": [], "history": [], "needs": [], "waits_for": [], "unmet": [],
+        **_DEFAULTS, "labels": {}, "owners": [], "history": [], "needs": [], "waits_for": [], "unmet": [],
         "follows": [], "resources": {}, "failed_on": [], "env": {}, "logs": [], "gap": [], **values,
         "id": values["id"], "payload": values["payload"],  # these two have no default
     }  # fmt: skip
@@ -511,8 +514,8 @@ def job_with(values: Mapping[str, Any]) -> Job:
     return job
 
 
-def _replace(job: Job, **changes: Any) -> Job:
-    """A faster `dataclasses.replace`."""
+def replaced(job: Job, **changes: Any) -> Job:
+    """A copy with these changes. Use it instead of `dataclasses.replace`, which drops the UNKNOWN_FIELDS."""
     assert changes.keys() <= Job.__dataclass_fields__.keys(), "only the fields of a job can change"
     changed = object.__new__(Job)
     object.__setattr__(changed, "__dict__", job.__dict__ | changes)
@@ -522,7 +525,7 @@ def _replace(job: Job, **changes: Any) -> Job:
 def detached(job: Job) -> Job:
     """A copy whose lists and dicts a program can change without changing those of `job`."""
     own = {name: value.copy() for name, value in vars(job).items() if type(value) in (list, dict)}
-    return _replace(job, **own | {"history": [*map(dict, job.history)], "logs": [*map(dict, job.logs)]})
+    return replaced(job, **own | {"history": [*map(dict, job.history)], "logs": [*map(dict, job.logs)]})
 
 
 def _is_submission(line: Mapping[str, Any]) -> bool:
@@ -553,7 +556,7 @@ def without_workers(job: Job, count: int, alive: Sequence[str]) -> Job:
     lost = sorted({machine_of(worker) for worker in gone})[:MACHINES_MAX]
     # One loss is usually a reboot, after which the job may use the machine again.
     changed = job.given_up(NO_WORKER, note, sorted(lost_machines(job).intersection(lost)))
-    return _replace(changed, history=[*changed.history[:-1], {**changed.history[-1], "lost": lost}])
+    return replaced(changed, history=[*changed.history[:-1], {**changed.history[-1], "lost": lost}])
 
 
 def lost_machines(job: Job) -> set[str]:
@@ -569,8 +572,8 @@ def backdate(job: Job, ended_at: float) -> None:
 def size_bytes_max(job: Job) -> int:
     """An upper bound for the size of the document and its index entries, which is faster to compute than `pack`."""
     texts = [job.payload, job.progress, job.result, job.error, *job.labels, *job.labels.values(), *job.owners]
-    later = map(job.__dict__.get, job.__dict__.keys() - FIRST_FIELDS)
-    texts += map(str, filter(None, later))
+    texts += map(str, filter(None, _later_values(vars(job))))
+    texts.append(vars(job).get(UNKNOWN_FIELDS, ""))
     letters = sum(map(len, texts)) + KEYS_PER_JOB_MAX * len(job.id)
     # JSON takes up to six bytes for a character, and the JSON inside a label is escaped twice.
     return 7 * letters + 16 * len(texts) + KIB * (len(job.history) + 2)
@@ -650,9 +653,9 @@ def run_id(job: Job) -> str:
 def run_of(job: Job, who: str) -> Job:
     """Build the next run of a recurring job. It inherits all fields except those of the schedule."""
     if job.cron:
-        job = _replace(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
-    made = _replace(
-        job, id=run_id(_replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
+        job = replaced(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
+    made = replaced(
+        job, id=run_id(replaced(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
     made = made.submitted(who)
     if job.submitter:  # the run belongs to the same user, although the leader creates it

@@ -2,7 +2,7 @@
 
 import json
 import os
-from dataclasses import KW_ONLY, dataclass, fields, replace
+from dataclasses import KW_ONLY, dataclass, fields
 from operator import attrgetter
 from typing import Any, Collection, Final, Mapping, Sequence, TypeAlias
 
@@ -20,6 +20,7 @@ from raftkv.client.recipes.jobs.model.job import (
     as_labels,
     check_id,
     job_with,
+    replaced,
     size_bytes_max,
     time_in,
 )
@@ -240,7 +241,9 @@ class NewJob:
         if missed not in ("once", "skip"):
             raise InvalidRequest(f"missed must be 'once' or 'skip', not {missed!r}")
         next_run = Timetable(self.cron, zone).after(time())
-        return replace(job, cron=" ".join(self.cron.split()), zone=zone, missed=missed, next_run=next_run, waits_for=[])
+        return replaced(
+            job, cron=" ".join(self.cron.split()), zone=zone, missed=missed, next_run=next_run, waits_for=[]
+        )
 
     def _check(self) -> None:
         attempts, workers = as_integer(self.attempts, "attempts"), as_integer(self.workers, "workers")

@@ -4,7 +4,7 @@ Clients of version 0.1 refuse a document with unknown fields, but preserve its l
 stored as JSON inside reserved labels, if a job uses them. Clients up to version 0.4.0 drop the unknown fields in a
 label that they know, so each of those releases has a label of its own. New fields belong in `document.FIELDS_LABEL`.
 
-The argument `job` is the `vars` of a job, in which a later field with its default may be missing.
+The argument `job` is the `vars` of a job.
 """
 
 import json

@@ -4,7 +4,6 @@ A change writes the document and the difference of its index entries (entries.py
 document is as it was read.
 """
 
-from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, Sequence
@@ -23,6 +22,7 @@ from raftkv.client.recipes.jobs.model.job import (
     SUBMITTED,
     SUCCEEDED,
     Job,
+    replaced,
     size_bytes_max,
     unpack_running_entry,
 )
@@ -274,7 +274,7 @@ class JobTable(JobReader):
         # may have been retried meanwhile, and the two must not run at the same time.
         if wanted.follows and old and _ends_first_wait(old, wanted):
             again = await label_waits.follow_again(self, wanted)
-            wanted = replace(wanted, state=SUBMITTED, history=old.history, waits_for=list(again)) if again else wanted
+            wanted = replaced(wanted, state=SUBMITTED, history=old.history, waits_for=list(again)) if again else wanted
         new = wanted.signed(self.kv._user_name, old)
         if len(document := new.pack()) > DOCUMENT_BYTES_MAX:  # there is no room for the name of the user
             new, document = wanted, wanted.pack()

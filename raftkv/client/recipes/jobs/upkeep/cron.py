@@ -16,13 +16,12 @@ checked the jobs in time. A worker whose clock disagrees with the one used last 
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 from contextlib import suppress
-from dataclasses import replace
 from heapq import heappop, heappush
 from typing import Awaitable, Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.paging import page, pages, read
-from raftkv.client.recipes.jobs.model.job import NO_WORKER, SUBMITTED, SUCCEEDED, Job, as_id, run_id, run_of
+from raftkv.client.recipes.jobs.model.job import NO_WORKER, SUBMITTED, SUCCEEDED, Job, as_id, replaced, run_id, run_of
 from raftkv.client.recipes.jobs.model.timetable import INSTALL, Timetable, has_parser, in_zone
 from raftkv.client.recipes.jobs.storage.dependencies import recheck_dependencies
 from raftkv.client.recipes.jobs.storage.keys import (
@@ -167,13 +166,13 @@ class CronCheck:
             began = time() - (CRON_LEASE_S - left_s)
             if job.history and abs(job.history[-1]["when"] - began) < SUBMIT_S:
                 began = job.history[-1]["when"]
-            return replace(job, next_run=timetable.after(max(began, job.scheduled)))
+            return replaced(job, next_run=timetable.after(max(began, job.scheduled)))
         # A clock that is set back repeats no run, because times up to `scheduled` are never used again. But if the
         # clock had jumped ahead and was then corrected, the times that it jumped over (`gap`) are still to come.
         done = job.gap[0] if job.gap and self._now < job.gap[1] - CLOCKS_DIFFER_S else job.scheduled
         if not 0 < job.next_run <= self._now:
-            return replace(job, next_run=timetable.after(max(self._now, done)))
-        return job if job.next_run > done else replace(job, next_run=timetable.after(done))
+            return replaced(job, next_run=timetable.after(max(self._now, done)))
+        return job if job.next_run > done else replaced(job, next_run=timetable.after(done))
 
     async def _advance(self, old: Job, job: Job, timetable: Timetable) -> Job | None:
         """Create one run for all scheduled times that have passed, or record why there is none.
@@ -185,16 +184,16 @@ class CronCheck:
         is_missed = job.missed == "skip" and self._now - due > LATE_S
         runs = await read_runs(table, job.id, job.runs)
         run = await self._run_for(job, runs, due, is_missed=is_missed)
-        new = replace(job, scheduled=due, next_run=timetable.after(due), skipped=run.skipped)
+        new = replaced(job, scheduled=due, next_run=timetable.after(due), skipped=run.skipped)
         if is_missed or due != first:
-            new = replace(new, gap=[first - 1 if is_missed else first, due])
+            new = replaced(new, gap=[first - 1 if is_missed else first, due])
         elif due <= job.scheduled:
-            new = replace(new, gap=[])
+            new = replaced(new, gap=[])
         if due != first:
             new = new.remarked(f"missed its times from {in_zone(first, job.zone)} on")
         if run.job is None:
             return await table.write(old, new.remarked(f"no run for {in_zone(due, job.zone)}: {run.skipped}"))
-        new = replace(new, runs=int(run.job.id.rpartition(".")[2]))
+        new = replaced(new, runs=int(run.job.id.rpartition(".")[2]))
         conditions = table.unchanged(old), missing(table.job_key(run.job.id)), runs.none_retried
         changes = [Change(old, new), Change(None, run.job)]
         written, made = (await table.write_batch(changes, *conditions, also=runs.at_next_run)).jobs
@@ -223,10 +222,10 @@ class CronCheck:
                 return _Run(None, f"{run_id(other)}, which it needs, was removed")
             needs.append(needed.id)
             waits_for += [needed.id] * (needed.state != SUCCEEDED)
-        numbered = replace(job, runs=runs.last)
+        numbered = replaced(job, runs=runs.last)
         order = await table.kv.increment(table.prefix + COUNTER_KEY)
-        run = run_of(replace(numbered, needs=sorted(needs), waits_for=sorted(waits_for)), NO_WORKER)
-        return _Run(replace(run, order=order, scheduled=due))
+        run = run_of(replaced(numbered, needs=sorted(needs), waits_for=sorted(waits_for)), NO_WORKER)
+        return _Run(replaced(run, order=order, scheduled=due))
 
     async def _cancel_if_blocked(self, run: Job) -> bool:
         """Cancel a run that still waits for a dependency that has ended without success.

@@ -14,7 +14,6 @@ import math
 import os
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Awaitable, Callable, Final, NamedTuple, Sequence
 
@@ -29,6 +28,7 @@ from raftkv.client.recipes.jobs.model.job import (
     Job,
     as_id,
     id_of_delay_name,
+    replaced,
     run_of,
     unpack_running_entry,
     without_workers,
@@ -400,10 +400,10 @@ class Upkeep:
         table = self._table
         runs = await read_runs(table, job.id, job.runs)
         if runs.busy:
-            return await table.write(job, replace(job, starts=next_start(job)))
+            return await table.write(job, replaced(job, starts=next_start(job)))
         order = await table.kv.increment(table.prefix + COUNTER_KEY)
-        made = replace(run_of(replace(job, runs=runs.last), NO_WORKER), order=order)
-        changes = [Change(job, replace(job, starts=next_start(job), runs=runs.last + 1)), Change(None, made)]
+        made = replaced(run_of(replaced(job, runs=runs.last), NO_WORKER), order=order)
+        changes = [Change(job, replaced(job, starts=next_start(job), runs=runs.last + 1)), Change(None, made)]
         conditions = table.unchanged(job), missing(table.job_key(made.id)), runs.none_retried
         return (await table.write_batch(changes, *conditions, also=runs.at_next_run)).jobs[0]
 

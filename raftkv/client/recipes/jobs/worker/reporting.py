@@ -8,7 +8,6 @@ In a call of `work` with several slots, the first try to report the success of a
 """
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import Callable, Final, NamedTuple
 
 from raftkv.client.process.clock import time
@@ -26,6 +25,7 @@ from raftkv.client.recipes.jobs.model.job import (
     entries_from,
     machine_of,
     pack_running_entry,
+    replaced,
     shortened,
 )
 from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim
@@ -155,7 +155,7 @@ class Reporter:
             if not progress and not link:
                 return job
             text_max = TEXT_BYTES_MAX
-            changed = replace(
+            changed = replaced(
                 job,
                 progress=shortened(progress, text_max) or job.progress,
                 link=shortened(link, text_max) or job.link,
@@ -252,7 +252,7 @@ class Reporter:
             if changed.result != job.result:
                 raise
             error = shortened(changed.error, BRIEF_BYTES_MAX)
-            brief = replace(changed, history=cut_history(changed.history, 1), progress="", error=error, logs=[])
+            brief = replaced(changed, history=cut_history(changed.history, 1), progress="", error=error, logs=[])
             return await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
 
     async def _find_written(self, job_id: str, unanswered: list[Job]) -> Job | None:

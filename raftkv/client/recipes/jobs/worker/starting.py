@@ -5,7 +5,6 @@ worker has been notified, and either confirms that its work has ended or loses i
 """
 
 import os
-from dataclasses import replace
 from typing import Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
@@ -14,7 +13,7 @@ from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.owners import process_name
-from raftkv.client.recipes.jobs.model.job import RUNNING, Job, backdate, machine_of
+from raftkv.client.recipes.jobs.model.job import RUNNING, Job, backdate, machine_of, replaced
 from raftkv.client.recipes.jobs.older_clients.claims import end_ignored_claims
 from raftkv.client.recipes.jobs.storage.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.worker.claim_state import ClaimState
@@ -99,7 +98,7 @@ class JobStarter:
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, worker], worker)
         if amounts is not None:
-            begun = replace(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
+            begun = replaced(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
         conditions = [*more_conditions, missing(self._table.paused_key), self.is_not_drained]
         conditions += map(is_claim, claims[:COMPARED_MAX])
         if not claims:  # with other claims, joining.py has checked that only their workers are at work
@@ -117,7 +116,7 @@ class JobStarter:
             # A client of version 0.1 has submitted a job that is too large to start. Fail it, so that it does not block
             # the jobs behind it.
             refused = begun.failed(worker, "")
-            await self._table.write(job, replace(refused, error="it is too large to start", history=[]))
+            await self._table.write(job, replaced(refused, error="it is too large to start", history=[]))
             return None
         except BaseException as error:
             await self.withdraw_after(error, job, key, lease)

@@ -1,14 +1,16 @@
 """A job's document: its bytes, the fields of later releases, and the jobs that are decoded from it."""
 
 import copy
+import inspect
 import json
 import pickle
+import re
 from dataclasses import asdict, fields, replace
 
 import pytest
 
 from raftkv.client.recipes.jobs.model.document import FIELDS_LABEL, FIRST_FIELDS, RESERVED_LABELS
-from raftkv.client.recipes.jobs.model.job import Job, find_job, size_bytes_max, unpack_job
+from raftkv.client.recipes.jobs.model.job import Job, find_job, replaced, size_bytes_max, unpack_job
 from raftkv.client.recipes.jobs.model.options import NewJob
 from raftkv.client.recipes.jobs.older_clients.documents import LATER_FIELDS
 from raftkv.client.results import KeyValue
@@ -78,6 +80,9 @@ def test_a_decoded_job_behaves_as_one_that_was_built():
     job, built = decoded(PLAIN), Job("a", "x")
     assert pickle.loads(pickle.dumps(job)) == copy.copy(job) == copy.deepcopy(job) == replace(job) == built
     assert (repr(job), asdict(job)) == (repr(built), asdict(built))
+    # orjson and msgspec read `__dict__` instead of the fields, and msgspec refuses a class with an InitVar.
+    assert [*vars(job).items()] == [*vars(built).items()] == [*asdict(built).items()]
+    assert [*inspect.signature(Job).parameters] == [*vars(job)]
 
 
 def test_decoded_jobs_share_no_list_or_dict():
@@ -92,9 +97,15 @@ def test_unknown_fields_are_hidden_and_survive_copies(options):
     job = decoded(with_unknown_fields(known.pack()))
     assert (job, repr(job), asdict(job)) == (known, repr(known), asdict(known))
     assert job.is_same(known)
-    for each in (replace(job, order=1), copy.copy(job), copy.deepcopy(job), pickle.loads(pickle.dumps(job))):
+    for each in (replaced(job, order=1), copy.copy(job), copy.deepcopy(job), pickle.loads(pickle.dumps(job))):
         assert json.loads(each.pack())["labels"][FIELDS_LABEL] == UNKNOWN
     assert size_bytes_max(job) > size_bytes_max(known) + len(UNKNOWN)
+
+
+def test_the_job_queue_does_not_copy_jobs_in_a_way_that_drops_unknown_fields(project):
+    uses_replace = re.compile(r"from dataclasses import .*\breplace\b|dataclasses\.replace\(")
+    sources = [*(project / "raftkv/client/recipes/jobs").rglob("*.py")]
+    assert sources and [path.name for path in sources if uses_replace.search(path.read_text())] == []
 
 
 async def test_unknown_fields_survive_the_life_of_a_job(kv, jobs):
