@@ -15,7 +15,7 @@ from raftkv.client.etcd.endpoints import NO_LOGIN, EndpointRotation
 from raftkv.client.etcd.rpcs import AUTHENTICATE, LOG_IN, Pause, Program, Rpc
 from raftkv.client.sansio.debug_log import debug
 from raftkv.client.sansio.requests import draw
-from raftkv.client.sansio.retry import timeout_error
+from raftkv.client.sansio.retry import is_cut_short, timeout_error
 from raftkv.client.sansio.watch_state import is_transient
 from raftkv.errors import OutcomeUnknown, RaftKVError, Unreachable, from_code
 from raftkv.wire.commands import Answer
@@ -295,7 +295,7 @@ class EtcdRetry:
             return self._send(now)
         if failure.outcome is Outcome.UNCERTAIN and not self._rpc.safe:
             self.uncertain = True
-            self._record_error(error)
+            self._record_error(now, error)
             return self._resume(now, None, Uncertain(error))
         return self._again(now, error)
 
@@ -324,16 +324,17 @@ class EtcdRetry:
         return self._send_soon(now)
 
     def _again(self, now: float, error: RaftKVError) -> Step:
-        self._record_error(error)
+        self._record_error(now, error)
         assert self._rpc is not None, "a failed call was sent"
         if self._rpc.at and error.code == "unreachable" and self._failures >= AT_ATTEMPTS_MAX:
             self._program.close()
             raise Unreachable(f"{self._rpc.at}: {error.message}")
         return self._send_soon(now)
 
-    def _record_error(self, error: RaftKVError) -> None:
+    def _record_error(self, now: float, error: RaftKVError) -> None:
         self._failures += 1
-        self._last[self._sent_to] = error
+        if self._sent_to not in self._last or not is_cut_short(error, now, self._deadline):
+            self._last[self._sent_to] = error
         self._reached = self._reached or error.code != "unreachable"
         self._rotation.on_failed(self._sent_to)
         debug("%s: %s; attempt %d of this request failed", self._sent_to, error, self._failures)

@@ -6,6 +6,7 @@ Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run 
 - If a member does not answer within the attempt timeout, the call moves on to another member.
 - A write that was sent and not answered is "uncertain". It is retried only in a session (dissertation 6.3), and
   otherwise ends with OutcomeUnknown.
+- An attempt that the call's deadline cuts short does not replace a member's earlier answer in the call's error.
 - A call without an explicit timeout is extended while the cluster is starting (`awaits_start`).
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
 """
@@ -256,6 +257,14 @@ def limit_attempt_s(attempt_timeout_s: float, kind: int, timeout_s: float) -> fl
     return min(attempt_timeout_s, timeout_s if kind == LONG_READ else timeout_s / 3)
 
 
+def is_cut_short(error: RaftKVError, now: float, deadline: float) -> bool:
+    """Whether an attempt got no answer before its call ran out of time, which says little about the member.
+
+    The timers of sockets and of gRPC may fire a moment early, so the last milliseconds count as the deadline.
+    """
+    return error.code == "unreachable" and now >= deadline - BACKOFF_S_MIN
+
+
 def is_starting_here(address: str, error: RaftKVError) -> bool:
     """Whether a local port has timed out, as it does while `raftkv dev` has opened its ports but does not serve yet."""
     return address.startswith(("127.", "localhost:", "[::1]:")) and error.message == _reason(TimeoutError())
@@ -372,7 +381,7 @@ class Retry:
         address = self._current_attempt().address
         if isinstance(error, ClusterMismatch):
             return self._on_mismatch(now, address, error)
-        self._record_error(address, error)
+        self._record_failure(now, address, error)
         if error.code in REFUSED_LOGINS:
             return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
         if self._awaits_start and not self._cluster_view.members:
@@ -385,7 +394,7 @@ class Retry:
         """The connection broke after the request was sent."""
         address = self._current_attempt().address
         self.reached = True
-        self._record_error(address, error)
+        self._record_failure(now, address, error)
         self._cluster_view.on_unreachable(address, now)
         return self._after_uncertain(now, error)
 
@@ -400,7 +409,7 @@ class Retry:
             # A large range may take longer than one attempt. Half of the call's time is kept for another member.
             return ExtendAttempt(min(self.deadline, now + self._attempt_timeout_s))
         error = no_answer_error(is_alive)
-        self._record_error(current.address, error)
+        self._record_failure(now, current.address, error)
         if not is_alive:
             self._cluster_view.on_unreachable(current.address, now)
         return self._after_uncertain(now, error)
@@ -640,6 +649,11 @@ class Retry:
 
     def _record_error(self, address: str, error: RaftKVError) -> None:
         self._errors[address] = error
+
+    def _record_failure(self, now: float, address: str, error: RaftKVError) -> None:
+        """Record the error of an attempt whose request got no answer."""
+        if address not in self._errors or not is_cut_short(error, now, self.deadline):
+            self._record_error(address, error)
 
     def _log_retry(self, now: float, address: str) -> None:
         """Report to the listener and the debug log that the next attempt goes to `address`."""

@@ -406,7 +406,7 @@ def test_a_greeting_that_arrives_at_the_deadline_sends_nothing(kind):
 # A cluster that is just starting.
 
 LOCAL = "127.0.0.1:1"
-NOT_SERVED = connect_error(TimeoutError())
+TIMED_OUT = connect_error(TimeoutError())
 NO_FIRST_LEADER = errors.NoQuorum(details={"members": []})
 
 
@@ -419,7 +419,7 @@ def patient_retry(address: str = LOCAL, *, awaits_start: bool = True) -> Retry:
 
 def test_a_call_waits_for_a_member_that_is_starting_here_and_for_the_first_leader():
     call = patient_retry()
-    call.on_unreachable(100.5, NOT_SERVED)
+    call.on_unreachable(100.5, TIMED_OUT)
     assert call.deadline == 130.0
     call.on_wait_over(108.0)
     call.on_unreachable(108.0, connect_error("connection refused"))
@@ -438,8 +438,8 @@ def test_a_call_waits_for_a_member_that_is_starting_here_and_for_the_first_leade
 @pytest.mark.parametrize(
     ("call", "error"),
     [
-        (patient_retry(awaits_start=False), NOT_SERVED),
-        (patient_retry("n1:1"), NOT_SERVED),
+        (patient_retry(awaits_start=False), TIMED_OUT),
+        (patient_retry("n1:1"), TIMED_OUT),
         (patient_retry(), connect_error("connection refused")),
     ],
 )
@@ -465,3 +465,62 @@ def test_a_call_with_its_own_timeout_does_not_wait_for_the_first_leader():
 )
 def test_a_closed_handshake_has_one_message_with_every_openssl(error):
     assert connect_error(error).message == "no TLS: connection closed during the handshake"
+
+
+LAST_ATTEMPTS = {
+    "connecting": (lambda call, now: call.on_unreachable(now, TIMED_OUT), False),
+    "sending": (lambda call, now: call.on_lost(now, TIMED_OUT), True),
+    "waiting": (lambda call, now: call.on_silence(now, is_alive=False), True),
+}
+
+
+def after_a_refusal(kind: int, refusal: RaftKVError, now: float, *, in_handshake: bool = False) -> Retry:
+    """A call whose only member has refused it, and is asked again at `now`."""
+    call = retry(ClusterView([A]), kind)
+    call.start(100.0)
+    assert type((call.on_unreachable if in_handshake else call.on_refused)(100.0, refusal)) is Wait
+    assert sent_to(call.on_wait_over(now)) == A
+    return call
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("phase", LAST_ATTEMPTS)
+def test_an_attempt_that_the_deadline_cuts_short_keeps_the_earlier_answer(kind, phase):
+    end, was_sent = LAST_ATTEMPTS[phase]
+    error = end(after_a_refusal(KINDS[kind], errors.Overloaded("busy"), DEADLINE - 0.02), DEADLINE).error
+    assert error.message.endswith(f"{A} (overloaded)")
+    assert error.details["endpoints"] == {A: "busy"}
+    assert error.may_have_happened is (was_sent and kind != "read")
+
+
+@pytest.mark.parametrize("early_s", [0.0, 0.001])
+@pytest.mark.parametrize(
+    ("refusal", "in_handshake", "raised"),
+    [
+        (errors.Overloaded, True, Unreachable),
+        (errors.NoQuorum, False, errors.NoQuorum),
+        (errors.MembershipBusy, False, errors.MembershipBusy),
+    ],
+)
+def test_an_attempt_that_is_cut_short_does_not_change_the_class_of_the_error(refusal, in_handshake, raised, early_s):
+    call = after_a_refusal(WRITE, refusal("no", may_have_happened=False), DEADLINE - 0.02, in_handshake=in_handshake)
+    decision = call.on_unreachable(DEADLINE - early_s, TIMED_OUT)
+    error = (call.on_wait_over(decision.until) if early_s else decision).error
+    assert (type(error), error.details["endpoints"], error.may_have_happened) == (raised, {A: "no"}, False)
+
+
+def test_an_attempt_that_had_its_time_replaces_the_earlier_answer():
+    call = after_a_refusal(READ, errors.Overloaded(), 101.0)
+    call.on_unreachable(101.5, TIMED_OUT)
+    assert call.on_expired(DEADLINE).error.details["endpoints"] == {A: "timed out"}
+
+
+def test_an_answer_at_the_deadline_replaces_the_earlier_one():
+    call = after_a_refusal(READ, errors.NoQuorum(), DEADLINE - 0.02)
+    assert call.on_unreachable(DEADLINE, errors.Overloaded("busy")).error.details["endpoints"] == {A: "busy"}
+
+
+def test_a_member_whose_only_attempt_is_cut_short_is_named():
+    call = retry(ClusterView([A]), READ)
+    call.start(100.0)
+    assert call.on_unreachable(DEADLINE, TIMED_OUT).error.message.endswith(f"{A} (timed out)")
