@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -69,6 +70,11 @@ def build(commit, folder):
         subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
         pip = [str(folder / "bin" / "pip"), "install", "--quiet", "--disable-pip-version-check"]
         words = [*pip, "--constraint", str(CONSTRAINTS), f"{source}[{EXTRAS}]"]
+        if isinstance(tomllib.loads(Path(source, "pyproject.toml").read_text())["project"].get("license"), dict):
+            # setuptools 77 deprecated the table form of the licence, and these releases set no upper bound on it. The
+            # options that constrain an isolated build differ between versions of pip, so the build is not isolated.
+            subprocess.run([*pip, "setuptools>=70.1,<77"], check=True, timeout=INSTALL_SECONDS_MAX)
+            words.append("--no-build-isolation")
         subprocess.run(words, check=True, timeout=INSTALL_SECONDS_MAX)
 
 
