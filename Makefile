@@ -37,7 +37,7 @@ docs: $(DEV) ## the manual as a site with search, in build/site; any warning is 
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
-release-check: $(DEV) ## every long target in turn, then a table; goes on where it was stopped (TARGETS=sim); six hours
+release-check: $(DEV) ## every long target in turn, then a table; goes on where it was stopped, or repeats TARGETS=sim; six hours
 	@$(BIN)/python tools/release_check.py $(TARGETS)
 
 clean: ## remove what was built, the virtual environment included

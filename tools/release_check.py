@@ -1,8 +1,10 @@
 """Runs every long target of the Makefile in turn, and prints a table: `python tools/release_check.py [TARGET ...]`.
 
-A result belongs to the last commit that changed the product, and is kept in .venv/release-check with its log. So a
-second call goes on where the first one was stopped: it runs what has not passed on that commit. Targets that are
-named run in any case. The exit code is 1 if a target of the call has failed or has not run.
+Each result is kept in .venv/release-check/VERSION with its log and the commit on which it ran. Without targets, a call
+runs those that have not passed for this version, so it goes on where the last one was stopped. A result stays when the
+product changes: the maintainer names the targets that a correction can affect, and only these run again. The table says
+which rows ran before the last change of the product. The exit code is 1 if a target of the call has failed or has not
+run.
 """
 
 import argparse
@@ -13,6 +15,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -57,10 +60,21 @@ class Result(NamedTuple):
     outcome: str = NOT_RUN
     seconds: float = 0.0
     remark: str = ""
+    commit: str = ""
 
 
 def git(*words: str) -> str:
     return subprocess.run(["git", *words], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+def has_uncommitted_product() -> bool:
+    return bool(git("status", "--porcelain", "--", *PRODUCT))
+
+
+def is_product_of(commit: str) -> bool:
+    """Whether the checkout has the product of that commit. False also if git no longer knows the commit."""
+    compared = subprocess.run(["git", "diff", "--quiet", commit, "--", *PRODUCT], stderr=subprocess.DEVNULL)
+    return compared.returncode == 0 and not has_uncommitted_product()
 
 
 def judge(exit_code: int, output: str, seconds: float) -> Result:
@@ -103,10 +117,15 @@ def load(file: Path) -> Result:
 
 
 def table(results: dict[str, Result]) -> str:
-    lines = ["| target | result | minutes | |", "|---|---|---|---|"]
-    for target, (outcome, seconds, remark) in results.items():
-        cells = target, outcome, "" if outcome == NOT_RUN else f"{seconds / 60:.0f}", remark.replace("|", "\\|")
+    lines = ["| target | result | commit | minutes | |", "|---|---|---|---|---|"]
+    earlier = {commit for commit in {each.commit for each in results.values()} if commit and not is_product_of(commit)}
+    for target, (outcome, seconds, remark, commit) in results.items():
+        ran_on = commit[:10] + (" (earlier product)" if commit in earlier else "")
+        minutes = "" if outcome == NOT_RUN else f"{seconds / 60:.0f}"
+        cells = target, outcome, ran_on, minutes, remark.replace("|", "\\|")
         lines.append(f"| {' | '.join(cells)} |")
+    if earlier:
+        lines += ["", 'To repeat the rows that a change can affect: make release-check TARGETS="TARGET ..."']
     return "\n".join(lines)
 
 
@@ -116,13 +135,10 @@ def main() -> int:
     named = parser.parse_args().targets
     if unknown := [target for target in named if target not in TARGETS]:
         parser.error(f"not a target of the check: {', '.join(unknown)}; choose from {', '.join(TARGETS)}")
-
-    def product_commit() -> str | None:
-        return None if git("status", "--porcelain", "--", *PRODUCT) else git("log", "-1", "--format=%H", "--", *PRODUCT)
-
-    if (commit := product_commit()) is None:
+    if has_uncommitted_product():
         parser.error("the product has changes that are not committed, so a result would belong to no commit")
-    folder = FOLDER / commit[:10]
+    version = tomllib.loads(Path("pyproject.toml").read_text())["project"]["version"]
+    folder = FOLDER / version
     folder.mkdir(parents=True, exist_ok=True)
     results = {target: load(folder / f"{target}.json") for target in TARGETS}
     # SIGINT, too: a shell that runs this in the background has it ignored, and the tests would inherit that.
@@ -136,13 +152,14 @@ def main() -> int:
             file, log = folder / f"{target}.json", folder / f"{target}.log"
             print(f"{time.strftime('%H:%M')} {target}, with its output in {log}", file=sys.stderr, flush=True)
             file.unlink(missing_ok=True)
-            result = run(target, log)
-            if product_commit() != commit:
+            commit = git("rev-parse", "HEAD")
+            result = run(target, log)._replace(commit=commit)
+            if not is_product_of(commit):
                 print(f"stopped, because the product was changed while {target} ran", file=sys.stderr)
                 break
             results[target] = result
             file.write_text(json.dumps(result))
-    print(f"The product of commit {commit[:10]}:\n\n{table(results)}")
+    print(f"The check of version {version}:\n\n{table(results)}")
     return int(any(results[target].outcome in (FAILED, NOT_RUN) for target in due))
 
 

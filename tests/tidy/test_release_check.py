@@ -24,10 +24,17 @@ class Checkout:
         self.git("init")
         self.commit("Makefile", MAKEFILE)
         self.commit("raftkv/a.py", "")
+        self.set_version("1.0")
 
     def git(self, *words):
         who = ["-c", "user.name=a", "-c", "user.email=a@invalid", "-c", "commit.gpgsign=false"]
-        subprocess.run(["git", *who, *words], cwd=self.folder, check=True, capture_output=True)
+        return subprocess.run(["git", *who, *words], cwd=self.folder, check=True, capture_output=True, text=True).stdout
+
+    def head(self):
+        return self.git("rev-parse", "HEAD")[:10]
+
+    def set_version(self, version):
+        self.commit("pyproject.toml", f'[project]\nversion = "{version}"\n')
 
     def commit(self, name, text):
         (self.folder / name).write_text(text)
@@ -59,17 +66,28 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
     )
     done, ran = checkout.check()
     assert done.returncode == 1 and len(ran) == 19 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
-    assert "| test-compose | skipped | 0 | 20 skipped; no Docker engine |" in done.stdout
-    assert "| test-upgrade | failed | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
-    assert "| test-long-units | passed | 0 | 3 passed, 1 skipped; no root |" in done.stdout
+    assert f"| test-compose | skipped | {checkout.head()} | 0 | 20 skipped; no Docker engine |" in done.stdout
+    assert f"| test-upgrade | failed | {checkout.head()} | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
+    assert f"| test-long-units | passed | {checkout.head()} | 0 | 3 passed, 1 skipped; no root |" in done.stdout
 
     checkout.commit("test-upgrade.script", "")  # not a part of the product
     done, ran = checkout.check()
     assert (done.returncode, ran) == (0, ["test-upgrade", "test-compose"])
     assert checkout.check("sim")[1] == ["sim 10"]
+    assert "earlier product" not in done.stdout
 
-    checkout.commit("raftkv/a.py", "changed")
-    assert len(checkout.check()[1]) == 19
+
+def test_after_a_correction_only_the_named_rows_run_and_each_row_names_its_commit(checkout):
+    every_target, before = checkout.check()[1], checkout.head()
+    checkout.commit("raftkv/a.py", "corrected")
+    assert checkout.check()[1] == []
+    done, ran = checkout.check("sim", "test-upgrade")
+    assert (done.returncode, ran) == (0, ["sim 10", "test-upgrade"])
+    assert f"| sim | passed | {checkout.head()} |" in done.stdout
+    assert done.stdout.count(f"| passed | {before} (earlier product) |") == len(every_target) - 2
+
+    checkout.set_version("1.1")
+    assert checkout.check()[1] == every_target
 
 
 def test_every_part_of_test_long_is_run(checkout, project):
