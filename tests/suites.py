@@ -4,7 +4,7 @@ A test belongs to the suite of its folder, unless one of these markers says othe
 
     slow     takes more than half a second, or needs a tool beyond the extra `test`, so it is not in `make test`
     quick    belongs to `make test`, although its folder does not
-    timed    bounds a pause or the time to recover, so it must not share the processors with five other clusters
+    timed    asserts a bound on time, so it is also `long`; the fixture `is_timed` gives a test such a variant
 
 `long` is independent of the suite, except that no long test is quick. pyproject.toml describes each suite.
 """
@@ -25,8 +25,7 @@ SUITES_OF_FOLDER = {
     "sim": ("simulations", "quick"),
     "differential": ("simulations",),
     "integration": ("processes", "quick", "timed"),
-    "jepsen": ("processes", "timed"),
-    **dict.fromkeys(("etcd_clients", "monitoring", "browser"), ("processes",)),
+    **dict.fromkeys(("jepsen", "etcd_clients", "monitoring", "browser"), ("processes",)),
     **{name: (name,) for name in ("pytorch", "e2e", "systemd", "kubernetes", "installs", "orchestrators", "upgrade")},
 }
 SUITES = {suite for suites in SUITES_OF_FOLDER.values() for suite in suites}
@@ -71,8 +70,8 @@ def suite_of(path: Path, markers: set[str]) -> str:
 def may_hold(path: Path, suite: str) -> bool:
     """Whether a file or a folder can have tests of a suite. This is decided without importing it."""
     suites = suites_of(path)
-    if suite in ("quick", "timed") and suite in suites[1:] and path.match("test_*.py"):
-        return f"pytest.mark.{suite}" in path.read_text(encoding="utf-8")
+    if suite == "quick" and suite in suites[1:] and path.match("test_*.py"):
+        return "pytest.mark.quick" in path.read_text(encoding="utf-8")
     return suite in suites
 
 
@@ -113,6 +112,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if not may_hold(item.path, suite) or (suite == "quick" and "long" in markers):
         raise pytest.UsageError(f"the markers of {item.nodeid} do not fit the suite {suite}: see tests/suites.py")
     item.add_marker(suite)
+    if suite == "timed":
+        item.add_marker("long")
     if marker := marker_of(item.path):
         item.add_marker(marker)
 

@@ -37,12 +37,11 @@ test-simulator: $(DEV) ## the simulator's fixed seeds, slow properties, and rand
 
 test-processes: $(DEV) test-packages promtool ## real members under faults, earlier releases, and PyTorch
 	$(PYTEST) $(PROCESSES) -m "processes and not long"
-	@$(MAKE) --jobs --output-sync test-old-data test-torch-then-timed
+	@$(MAKE) --jobs --output-sync test-old-data test-short-torch
 test-old-data:
 	$(PYTEST) -m old_data
-test-torch-then-timed:
+test-short-torch:
 	@$(MAKE) test-torch ONLY="not long"
-	$(PYTEST) -n 2 --dist loadfile -m "timed and not long"
 
 # What a signal handler can interrupt, what a stack frame holds and what an annotation means change with the interpreter.
 ON_NEWEST := interpreter or recipes

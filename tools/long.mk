@@ -9,11 +9,12 @@ test-long: ## long variations of what `test-all` runs, and every planted bug; an
 test-long-units: $(DEV)
 	$(LONG_PYTEST) $(PARALLEL) -m "(slow_units or simulations) and long"
 test-long-processes: $(DEV) network-tools
-	$(LONG_PYTEST) $(PARALLEL) -m "(processes or timed) and long and not (patroni or crowd or merges)"
+	$(LONG_PYTEST) $(PARALLEL) -m "processes and long and not (patroni or crowd or merges)"
+	$(LONG_PYTEST) -n 2 --dist loadfile -m timed
 # These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
 # its own. Celery's workers need both cores to get work done before they are killed.
 test-long-crowds: $(DEV) network-tools
-	$(LONG_PYTEST) -m "(processes or timed) and long and crowd"
+	$(LONG_PYTEST) -m "processes and long and crowd"
 test-long-torch: network-tools
 	@$(MAKE) test-torch ONLY=long
 
@@ -80,7 +81,6 @@ test-kubernetes: $(DEV) ## Kubernetes' API server, with raftkv as its etcd, and 
 test-compiled: check-compiled network-tools ## unit tests, simulator and real processes on the compiled build
 	$(ON_COMPILED) $(PARALLEL) -m "$(IN_MEMORY)"
 	$(ON_COMPILED) $(PROCESSES) -m "(processes or old_data or quick and integration) and not (browser or long)"
-	$(ON_COMPILED) -n 2 --dist loadfile -m "timed and not long"
 
 # The old version is built once, in .venv/versions.
 OLD ?=

@@ -13,6 +13,7 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment
 
 from .harness.loop_probe import LoopProbe
+from .harness.offices import LONG_ELECTION_TIMEOUT
 from .harness.relay import relays
 
 GROWTH_MAX_BYTES = 96 * MIB
@@ -22,6 +23,18 @@ clusters_key = pytest.StashKey[list[Cluster]]()
 StartCluster = Callable[..., Cluster]
 # A member reads its segment of 64 MiB at every start, which takes a third of that time. Long tests keep that size.
 SHORT_SEGMENTS = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": str(8 * 1024 * 1024)}
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(False, id="untimed"), pytest.param(True, id="timed", marks=pytest.mark.timed)],
+)
+def is_timed(request: pytest.FixtureRequest) -> bool:
+    """Whether the test may assert a bound on wall-clock or CPU time.
+
+    A test with this fixture runs twice: in CI without its bounds, and in the suite `timed` with them.
+    """
+    return request.param
 
 
 @pytest.fixture
@@ -90,6 +103,20 @@ def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
     return shared_cluster.start()
 
 
+@pytest.fixture(scope="module")
+def shared_stable_cluster(is_timed: bool) -> Iterator[Cluster]:
+    environment = {**SHORT_SEGMENTS, **({} if is_timed else LONG_ELECTION_TIMEOUT)}
+    with Cluster(ClusterOptions(environment=environment)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def stable(shared_stable_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
+    """Like `healthy`, with a long election timeout. Pauses are measured with the default, so a timed test has that."""
+    request.node.stash[clusters_key] = [shared_stable_cluster]
+    return shared_stable_cluster.start()
+
+
 @pytest.fixture
 def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
     with raftkv.Client(healthy.endpoints, timeout=20) as client:
@@ -112,7 +139,7 @@ def start(healthy: Cluster, tmp_path: Path) -> Iterator[Callable[..., Process]]:
 
 
 @pytest.fixture
-def victim(healthy: Cluster) -> Iterator[Node]:
+def victim(healthy: Cluster, is_timed: bool) -> Iterator[Node]:
     """The leader, and afterwards the proof that nothing happened to it or its cluster."""
     leader = healthy.leader()
     before = healthy.statuses()[leader.name]
@@ -121,7 +148,8 @@ def victim(healthy: Cluster) -> Iterator[Node]:
     with LoopProbe(leader) as probe:
         yield leader
     assert all(node.running for node in healthy.nodes), "a daemon ended"
-    assert probe.longest_s < ELECTION_TIMEOUT_S, "it worked for so long without a heartbeat"
+    if is_timed:
+        assert probe.longest_s < ELECTION_TIMEOUT_S, "it worked for so long without a heartbeat"
     with healthy.leader().connect() as connection:
         connection.put(b"still", b"serving")
         assert connection.get(b"still") == b"serving"

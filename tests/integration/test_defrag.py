@@ -124,7 +124,7 @@ def watched(shrunk):
         watcher.close()
 
 
-def test_every_member_is_defragmented_under_load(shrunk, watched):
+def test_every_member_is_defragmented_under_load(shrunk, watched, is_timed):
     """The files shrink, nothing is lost, nobody is elected, reads, writes and watches go on."""
     begin = put(shrunk.endpoints, "begin")
     before, terms = sizes(shrunk), {status["term"] for status in shrunk.statuses().values()}
@@ -141,7 +141,8 @@ def test_every_member_is_defragmented_under_load(shrunk, watched):
             workload.wait_acknowledged(100)
         gap = gap_s(workload, started_s)
         ledger = workload.stop()
-    assert gap < GAP_MAX_S, f"the longest time without an acknowledged write: {gap:.3f} s"
+    if is_timed:
+        assert gap < GAP_MAX_S, f"the longest time without an acknowledged write: {gap:.3f} s"
     assert {status["term"] for status in shrunk.statuses().values()} == terms, "no election"
     for after, size in zip(sizes(shrunk), before, strict=True):
         assert after < size / 4

@@ -226,11 +226,9 @@ def test_slow_sync_of_a_follower_slows_nobody_down(cluster):
     leader = cluster.leader()
     follower = cluster.others(leader)[0]
     with LibraryWorkload(cluster.endpoints, writers=2) as workload:
-        with inject(follower, "delay_enter=500000", cluster):
-            workload.wait_acknowledged(50)
-            started_s = time.monotonic()
-            workload.wait_acknowledged(200)
-            assert time.monotonic() - started_s < 25.0, "each after the other by two writers, behind its disk: 50 s"
+        with inject(follower, "delay_enter=1500000", cluster):
+            # If each write of the two writers waited for that disk, these would take more than three minutes.
+            workload.wait_acknowledged(250, deadline_s=60)
         ledger = workload.stop()
     assert cluster.leader() is leader
     check_everywhere(cluster, ledger)

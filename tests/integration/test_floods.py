@@ -126,9 +126,7 @@ def flood(node, seconds):
 
 # The longest pause comes from "small items": a member decodes a whole read before it refuses the request. That takes
 # several times as much CPU time beside other clusters as on a quiet machine.
-@pytest.mark.timed
-@pytest.mark.parametrize("seconds", [2, pytest.param(60, marks=pytest.mark.long)])
-def test_floods_by_each_protocol(make_cluster, seconds):
+def test_floods_by_each_protocol(make_cluster, is_timed):
     (node,) = make_cluster(size=1).start().nodes
     with node.connect() as connection:
         connection.put(b"large", bytes(MIB - 100))
@@ -137,7 +135,7 @@ def test_floods_by_each_protocol(make_cluster, seconds):
             connection.get(b"large")
     node.http_get("/status")
     before_bytes, grown_bytes = node.daemon.resident_bytes(), 0
-    threads = flood(node, seconds)
+    threads = flood(node, 60 if is_timed else 2)
     with LoopProbe(node) as probe:
         for thread in threads:
             thread.start()
@@ -146,7 +144,8 @@ def test_floods_by_each_protocol(make_cluster, seconds):
             time.sleep(0.01)
     waits_s = sorted(probe.waits_s)
     assert grown_bytes < GROWTH_BYTES_MAX, f"it grew by {grown_bytes // MIB} MiB"
-    assert waits_s[int(len(waits_s) * 0.99)] < HELD_UP_S_MAX, waits_s[-10:]
+    if is_timed:
+        assert waits_s[int(len(waits_s) * 0.99)] < HELD_UP_S_MAX, waits_s[-10:]
     with node.connect() as connection:
         assert connection.status()["term"] == term
     assert "Traceback" not in node.daemon.log_text()

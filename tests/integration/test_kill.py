@@ -9,14 +9,12 @@ from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
+from .harness.offices import LONG_ELECTION_TIMEOUT
 from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 
-# With this election timeout, only fast failover can elect a leader within FAILOVER_MAX_S. The followers take turns a
-# heartbeat apart. If a busy machine delays one of them for longer, they can split the votes and wait for the timeout.
-ONLY_FAST_FAILOVER = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
-FAILOVER_MAX_S = 20.0
+FAILOVER_DEADLINE_S = 25.0  # less than the election timeout, so only fast failover meets it
 
 
 @pytest.fixture
@@ -27,15 +25,13 @@ def cluster(healthy):
 
 def test_leader_killed_again_and_again_loses_and_doubles_nothing(make_cluster):
     """Three times: SIGKILL the leader under load, go on without it, bring it back."""
-    cluster = make_cluster(environment=ONLY_FAST_FAILOVER).start()
+    cluster = make_cluster(environment=LONG_ELECTION_TIMEOUT).start()
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(200)
         for _ in range(3):
             leader = cluster.leader()
-            killed_at_s = time.monotonic()
             leader.kill()
-            workload.wait_acknowledged(200)
-            assert gap_s(workload, killed_at_s) < FAILOVER_MAX_S
+            workload.wait_acknowledged(200, deadline_s=FAILOVER_DEADLINE_S)
             leader.start()
             leader.wait_ready()
             workload.wait_acknowledged(50)
@@ -76,8 +72,9 @@ def test_all_members_killed_at_once_come_back_with_everything(cluster):
     check_everywhere(cluster, ledger)
 
 
-def test_followers_killed_in_turn_disturb_nobody(cluster):
+def test_followers_killed_in_turn_disturb_nobody(stable, is_timed):
     """A follower's death costs no election and no pause worth the name."""
+    cluster = stable
     leader = cluster.leader()
     term = cluster.statuses()[leader.name]["term"]
     with LibraryWorkload(cluster.endpoints) as workload:
@@ -86,7 +83,8 @@ def test_followers_killed_in_turn_disturb_nobody(cluster):
             killed_at_s = time.monotonic()
             follower.kill()
             workload.wait_acknowledged(200)
-            assert gap_s(workload, killed_at_s) < 1.0
+            if is_timed:
+                assert gap_s(workload, killed_at_s) < 1.0
             follower.start()
             follower.wait_ready()
         ledger = workload.stop()

@@ -5,6 +5,7 @@ not never.
 import asyncio
 import threading
 import time
+from contextlib import ExitStack
 from statistics import median
 
 import pytest
@@ -16,7 +17,8 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
-from .harness.offices import leading_term, move_leader
+from .harness.offices import LONG_ELECTION_TIMEOUT, leading_term, move_leader
+from .test_disk import inject
 
 pytestmark = pytest.mark.integration
 
@@ -84,8 +86,8 @@ def keep_alive_after(kv: raftkv.Client, lease_id: int) -> float:
     return sent_s + kv.lease_keep_alive_once(lease_id)
 
 
-def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int) -> None:
-    """Waits for the end: it comes after the promise, and soon.
+def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int, is_timed: bool) -> None:
+    """Waits for the end: it comes after the promise, and in a timed test soon after it.
 
     `term` is from before the promise: who is elected unasked gives the whole time again.
     """
@@ -98,16 +100,15 @@ def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int) 
             term, due_s = newest, time.monotonic() + TTL_S
         return watcher.gone_by_s
 
-    gone_s = wait_until(gone_by_s, "the end of the lease", deadline_s=TTL_S + 10, interval_s=POLL_S)
-    assert promised_s <= gone_s < due_s + LATE_S
+    gone_s = wait_until(gone_by_s, "the end of the lease", deadline_s=10 * TTL_S, interval_s=POLL_S)
+    assert promised_s <= gone_s
+    if is_timed:
+        assert gone_s < due_s + LATE_S
 
 
-def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> float:
-    """Until one leader was in office for so long, or the lease has ended.
-
-    How long it took until then that others were elected unasked.
-    """
-    began_s = since_s = time.monotonic()
+def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> None:
+    """Until one leader was in office for so long, or the lease has ended."""
+    since_s = time.monotonic()
     term = leading_term(cluster)
 
     def is_over() -> bool:
@@ -117,16 +118,15 @@ def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> float:
             term, since_s = newest, time.monotonic()
         return watcher.gone_by_s is not None or time.monotonic() > since_s + seconds
 
-    wait_until(is_over, "its term", deadline_s=20, interval_s=POLL_S)
-    return since_s - began_s
+    wait_until(is_over, "its term", deadline_s=60, interval_s=POLL_S)
 
 
-def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster):
+def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster, is_timed):
     with raftkv.Client(cluster.endpoints) as kv:
         term = leading_term(cluster)
         lease_id, promised_s = grant_with_key(kv)
         with Watcher(cluster.endpoints, KEY) as watcher:
-            check_end(cluster, watcher, promised_s, term)
+            check_end(cluster, watcher, promised_s, term, is_timed)
         for ask in (kv.lease_ttl, kv.lease_keep_alive_once, kv.lease_revoke):
             with pytest.raises(LeaseNotFound):
                 ask(lease_id)
@@ -134,7 +134,7 @@ def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster):
     cluster.wait_applied_equal()
 
 
-def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(cluster):
+def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(cluster, is_timed):
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         lease_id, promised_s = grant_with_key(kv)
         with Watcher(cluster.endpoints, KEY) as watcher:
@@ -156,31 +156,31 @@ def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(clus
                 assert watcher.gone_by_s is None, f"lost with leader {kills + 1}"
             term = leading_term(cluster)
             promised_s = max(promised_s, keep_alive_after(kv, lease_id))
-            check_end(cluster, watcher, promised_s, term)
+            check_end(cluster, watcher, promised_s, term, is_timed)
 
 
 def test_a_lease_that_nobody_keeps_dies_although_leaders_do(cluster):
     """Each leader stays for more than half of its time; without checkpoints it would begin anew with each."""
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         _, promised_s = grant_with_key(kv, 6.0)
-        latest_s = promised_s + 3 * 3.6
         with Watcher(cluster.endpoints, KEY) as watcher:
-            while watcher.gone_by_s is None and time.monotonic() < latest_s:
-                latest_s += wait_in_office(cluster, watcher, 3.6)
+            for _ in range(4):
+                wait_in_office(cluster, watcher, 3.6)
                 if watcher.gone_by_s is None:
                     leader = cluster.leader()
                     leader.kill()
                     cluster.leader(cluster.others(leader))
                     leader.start()
                     leader.wait_ready()
-            assert watcher.gone_by_s is not None, "immortal"
-            assert promised_s <= watcher.gone_by_s < latest_s
+            assert watcher.gone_by_s is not None, "it outlived four leaders"
+            assert promised_s <= watcher.gone_by_s
 
 
-async def test_a_kept_lease_lives_through_dying_leaders(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
+async def test_a_kept_lease_lives_through_dying_leaders(cluster, is_timed):
+    ttl_s = TTL_S if is_timed else 15.0  # a short TTL bounds the time of a failover
+    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(ttl_s) as lease:
         await kv.put(KEY, "", lease=lease.id)
-        lowest_s = TTL_S
+        lowest_s = ttl_s
         for _ in range(3):
             leader = await asyncio.to_thread(cluster.leader)
             await asyncio.to_thread(leader.kill)
@@ -189,6 +189,11 @@ async def test_a_kept_lease_lives_through_dying_leaders(cluster):
             leader.start()
             await asyncio.to_thread(leader.wait_ready)
             lowest_s = min(lowest_s, lease.valid_for)
+        left_s = lease.valid_for
+        while (now_left_s := lease.valid_for) <= left_s:  # until the last leader has renewed it
+            assert now_left_s > 0
+            left_s = now_left_s
+            await asyncio.sleep(POLL_S)
         assert not lease.lost.is_set()
         assert lowest_s > 0
         assert await kv.get(KEY) == b""
@@ -213,18 +218,23 @@ async def test_a_kept_lease_lives_through_ten_hand_overs(cluster):
         assert await kv.get(KEY) == b""
 
 
-async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
-        await kv.put(KEY, "", lease=lease.id)
+async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(cluster, is_timed):
+    """The test renews the lease of the key itself: a client gives a lease up if the election outlasts the TTL."""
+    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S if is_timed else 60) as kept_by_client:
+        with raftkv.Client(cluster.endpoints) as first:
+            lease_id, _ = grant_with_key(first)
         sleeper = cluster.leader()
         sleeper.pause()
-        with raftkv.Client(cluster.endpoints) as other:
-            await asyncio.to_thread(
-                holds_for, lambda: other.get(KEY) == b"", "the key, with its lease", seconds=TTL_S + 1
-            )
+        successor = await asyncio.to_thread(cluster.leader, cluster.others(sleeper))
+        with raftkv.Client(successor.client_endpoint, timeout=20) as other:
+
+            def is_kept() -> bool:
+                return other.lease_keep_alive_once(lease_id) == TTL_S and other.get(KEY) == b""
+
+            await asyncio.to_thread(holds_for, is_kept, "the key, with its lease", seconds=TTL_S)
             sleeper.resume()
-            await asyncio.to_thread(holds_for, lambda: other.get(KEY) == b"", "the key, with its lease", seconds=1.0)
-        assert not lease.lost.is_set()
+            await asyncio.to_thread(holds_for, is_kept, "the key, with its lease", seconds=1.0)
+        assert not kept_by_client.lost.is_set()
 
 
 def test_nothing_ends_while_there_is_no_majority(cluster):
@@ -254,6 +264,21 @@ def steady(make_cluster):
     with raftkv.Client(cluster.start().endpoints, timeout=20) as kv:
         move_leader(kv, "n1")
     return cluster
+
+
+async def test_a_keep_alive_overtakes_writes(make_cluster):
+    """No follower can sync its log, so the writes of a client cannot commit. Its lease is renewed all the same."""
+    cluster = make_cluster(environment=LONG_ELECTION_TIMEOUT).start()
+    async with raftkv.connect(cluster.endpoints, timeout=120) as kv, asyncio.TaskGroup() as tasks:
+        lease = await kv.lease_grant(3600)
+        with ExitStack() as faults:
+            for node in cluster.followers():
+                faults.enter_context(inject(node, "delay_enter=600000000", cluster))
+            puts = [tasks.create_task(kv.put(f"load/{number}", bytes(16_384))) for number in range(128)]
+            await asyncio.sleep(0)  # the puts are sent first
+            for _ in range(3):
+                assert await kv.lease_keep_alive_once(lease.id, timeout=20) == 3600
+            assert not any(put.done() for put in puts)
 
 
 @pytest.mark.timed

@@ -3,7 +3,6 @@
 import asyncio
 import time
 from contextlib import closing
-from statistics import median
 
 import pytest
 
@@ -114,19 +113,14 @@ def test_leader_without_majority_stops_serving_and_says_so_at_once(network, sepa
         assert pending.may_have_happened or sent_s > began_s + ELECTION_TIMEOUT_MIN_S / 2, "the followers got it"
         wait_no_quorum(connection)
 
-        round_trips_s, refusals_s = [], []
-        for _ in range(21):
-            started_s = time.monotonic()
-            connection.call([protocol.PING])
-            round_trips_s.append(time.monotonic() - started_s)
-            for request in (PUT, GET):
-                started_s = time.monotonic()
-                error = connection.outcome(request)
-                refusals_s.append(time.monotonic() - started_s)
-                assert isinstance(error, NoQuorum)
-                assert not error.may_have_happened, "a new request is refused before anything happens"
-                assert {member["name"] for member in error.details["members"]} == {"n1", "n2", "n3"}
-        assert median(refusals_s) < 10 * median(round_trips_s) + 0.01, "a refusal takes one round trip, not a timeout"
+        for request in (PUT, GET) * 10:
+            (request_id,) = connection.send(request, timeout_ms=60_000)
+            for _ in range(3):  # a refusal takes a few turns of the member's loop, and waits for no timer
+                connection.call([protocol.PING])
+            error = commands.error_of(connection.answer(request_id, timeout_s=0))
+            assert isinstance(error, NoQuorum)
+            assert not error.may_have_happened, "a new request is refused before anything happens"
+            assert {member["name"] for member in error.details["members"]} == {"n1", "n2", "n3"}
         assert leader.http_get("/readyz")[0] == 503
         assert leader.http_get("/livez")[0] == 200
         assert connection.get(b"kept", serializable=True) == b"1", "stale reads that ask for it are still served"
@@ -174,7 +168,7 @@ def test_leader_cut_off_from_clients_too(network, separated):
     check_everywhere(separated, ledger)
 
 
-def test_new_client_is_at_the_majority_in_the_next_round_trip(network, separated):
+def test_new_client_is_at_the_majority_in_the_next_round_trip(network, separated, is_timed):
     """An isolated member first in the list of endpoints costs a round trip, not a timeout."""
     leader = separated.leader()
     others = separated.others(leader)
@@ -190,8 +184,9 @@ def test_new_client_is_at_the_majority_in_the_next_round_trip(network, separated
             await client.put(b"key", b"value")
             return time.monotonic() - started_s
 
-    # A timeout on the way would be in each of them, a stall of the machine is not.
-    assert min(asyncio.run(put()) for _ in range(3)) < 1.0
+    durations_s = [asyncio.run(put()) for _ in range(3)]
+    if is_timed:  # a timeout on the way would be in each of them, a stall of the machine is not
+        assert min(durations_s) < 1.0
 
 
 def test_clients_that_cannot_reach_the_leader_are_forwarded(network, separated):

@@ -1,14 +1,15 @@
 """Members are stopped with SIGTERM and started again, while clients of each protocol write, watch, lock and renew
 leases.
 
-None of the clients sees an error, and none waits longer than a fifth of a second. Time for which a program waited for a
-processor or the disk does not count, because on a busy machine it is longer than everything else.
+None of the clients sees an error or waits for an election timeout. In the timed tests, none waits longer than a fifth
+of a second. Time for which a program waited for a processor or the disk does not count.
 """
 
 import itertools
 import os
 import signal
 import time
+from contextlib import nullcontext
 
 import pytest
 
@@ -17,22 +18,24 @@ from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import clusters_key
+from .conftest import SHORT_SEGMENTS, clusters_key
 from .harness.machine_waits import MachineWaits
+from .harness.offices import LONG_ELECTION_TIMEOUT, leading_term, one_transfer
 from .harness.steady_clients import SteadyClients
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = pytest.mark.integration
 
 PAUSE_MAX_S = 0.2
 BETWEEN_STOPS_S = 0.2  # less than an election timeout, so that the leader still counts the first member as active
-EXIT_MAX_S = 10.0
+EXIT_DEADLINE_S = 60.0
 SUCCESSES = 8  # of each activity, before a member stops, after it has stopped, and after it is back
 
 
 @pytest.fixture(scope="module")
-def five():
+def five(is_timed):
     """Two of five members may be down at once."""
-    with Cluster(ClusterOptions(size=5)) as cluster:
+    environment = {} if is_timed else {**SHORT_SEGMENTS, **LONG_ELECTION_TIMEOUT}
+    with Cluster(ClusterOptions(size=5, environment=environment)) as cluster:
         yield cluster.start()
 
 
@@ -42,33 +45,38 @@ def cluster(five, request):
     return five.start()
 
 
-def test_each_member_in_turn(cluster):
-    for node in cluster.nodes:
-        restart(cluster, node)
+def test_each_member_in_turn(cluster, is_timed):
+    """Members differ only in their role, so CI restarts one follower and the leader."""
+    for node in cluster.nodes if is_timed else (cluster.followers()[0], cluster.leader()):
+        restart(cluster, node, is_timed=is_timed)
 
 
-def test_a_follower_and_then_the_leader(cluster):
-    restart(cluster, cluster.followers()[0], cluster.leader())
+def test_a_follower_and_then_the_leader(cluster, is_timed):
+    restart(cluster, cluster.followers()[0], cluster.leader(), is_timed=is_timed)
 
 
-def restart(cluster: Cluster, *nodes: Node) -> None:
+def restart(cluster: Cluster, *nodes: Node, is_timed: bool) -> None:
     """Restart the members that all clients are connected to, shortly after each other."""
     endpoints = [node.client_endpoint for node in (*nodes, *cluster.others(*nodes))]
-    with SteadyClients(endpoints) as clients, MachineWaits(processes(cluster)) as waits:
+    stops_leader, term = cluster.leader() in nodes, leading_term(cluster)
+    with SteadyClients(endpoints) as clients, machine_waits(cluster, is_timed) as waits:
         clients.wait_successes(SUCCESSES)
         began_s = time.monotonic()
-        stop(*nodes)
-        clients.wait_successes(SUCCESSES)
+        with one_transfer(cluster) if stops_leader else nullcontext():
+            stop(*nodes)
+            clients.wait_successes(SUCCESSES)
         cluster.start()
         clients.wait_successes(SUCCESSES)
     names = " and ".join(node.name for node in nodes)
     assert not clients.errors, f"restart of {names}: {clients.errors[:5]}"
-    long_pauses = {
-        name: pause_s
-        for name, times in clients.successes.items()
-        if (pause_s := longest_pause_s([at for at in times if at > began_s], waits)) > PAUSE_MAX_S
-    }
-    assert not long_pauses, f"restart of {names}"
+    assert leading_term(cluster) == term + stops_leader
+    if is_timed:
+        long_pauses = {
+            name: pause_s
+            for name, times in clients.successes.items()
+            if (pause_s := longest_pause_s([at for at in times if at > began_s], waits)) > PAUSE_MAX_S
+        }
+        assert not long_pauses, f"restart of {names}"
 
 
 def stop(*nodes: Node) -> None:
@@ -76,12 +84,12 @@ def stop(*nodes: Node) -> None:
         if number:
             time.sleep(BETWEEN_STOPS_S)
         node.daemon.send(signal.SIGTERM)
-    assert [node.daemon.wait_exit(EXIT_MAX_S) for node in nodes] == [0] * len(nodes)
+    assert [node.daemon.wait_exit(EXIT_DEADLINE_S) for node in nodes] == [0] * len(nodes)
 
 
-def processes(cluster: Cluster) -> list[int]:
-    """The clients and the members."""
-    return [os.getpid(), *(node.daemon.pid for node in cluster.nodes)]
+def machine_waits(cluster: Cluster, is_timed: bool):
+    """Samples how long the clients and the members wait for the machine, if the test is timed."""
+    return MachineWaits([os.getpid(), *(node.daemon.pid for node in cluster.nodes)]) if is_timed else nullcontext()
 
 
 def longest_pause_s(times: list[float], waits: MachineWaits) -> float:
@@ -89,7 +97,7 @@ def longest_pause_s(times: list[float], waits: MachineWaits) -> float:
     return max(later - earlier - waits.between(earlier, later) for earlier, later in itertools.pairwise(times))
 
 
-def test_an_idle_leader_transfers_to_a_member_that_stays(cluster):
+def test_an_idle_leader_transfers_to_a_member_that_stays(cluster, is_timed):
     """All followers have the same log, and the one that has just stopped counts as active."""
     leader = cluster.leader()
     ids = {name: status["id"] for name, status in cluster.statuses().items()}
@@ -100,7 +108,8 @@ def test_an_idle_leader_transfers_to_a_member_that_stays(cluster):
         staying = cluster.others(leader, follower)
         with (
             raftkv.Client(",".join(node.client_endpoint for node in staying)) as kv,
-            MachineWaits(processes(cluster)) as waits,
+            machine_waits(cluster, is_timed) as waits,
+            one_transfer(cluster),
         ):
             kv.put("idle", "1")
             cluster.wait_applied_equal()
@@ -113,8 +122,9 @@ def test_an_idle_leader_transfers_to_a_member_that_stays(cluster):
             began_s = time.monotonic()
             kv.put("idle", "2")
             ended_s = time.monotonic()
-        assert ended_s - began_s - waits.between(began_s, ended_s) < PAUSE_MAX_S
+        if is_timed:
+            assert ended_s - began_s - waits.between(began_s, ended_s) < PAUSE_MAX_S
         for node in (leader, follower):
-            assert node.daemon.wait_exit(EXIT_MAX_S) == 0
+            assert node.daemon.wait_exit(EXIT_DEADLINE_S) == 0
         cluster.start()
         leader = cluster.leader()

@@ -22,7 +22,7 @@ from raftkv_jepsen.workloads.locks import TTL_S
 
 from .harness.faults import ClientsCutOff, LeaderCutOff, LeaderKilled, LeaderStopped
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.crowd]
+pytestmark = [pytest.mark.integration, pytest.mark.crowd]
 
 TURNS = {
     **dict.fromkeys(("locks", "readers", "semaphore", "pool"), "acquire"),

@@ -10,13 +10,11 @@ from raftkv_jepsen.machines.cluster import Place
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.proxy import LossyProxy
 
-from .harness.offices import move_leader
+from .harness.offices import LONG_ELECTION_TIMEOUT, move_leader
 
 pytestmark = pytest.mark.integration
 
-# Nothing that waits for an election timeout ends within ANSWER_MAX_S.
-PATIENT = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
-ANSWER_MAX_S = 20.0
+ANSWER_MAX_S = 20.0  # less than the election timeout
 
 
 def test_a_read_at_a_follower_goes_on_when_its_link_to_the_leader_is_back(make_cluster):
@@ -25,7 +23,7 @@ def test_a_read_at_a_follower_goes_on_when_its_link_to_the_leader_is_back(make_c
         real, port = f"127.0.0.1:{ports.take()}", ports.take()
         peer_ports = (port, ports.take(), ports.take())
         places = [Place(f"127.0.0.1:{ports.take()}", f"127.0.0.1:{peer_port}") for peer_port in peer_ports]
-        cluster = make_cluster(environment=PATIENT, places=places)
+        cluster = make_cluster(environment=LONG_ELECTION_TIMEOUT, places=places)
         leader, follower = cluster["n1"], cluster["n2"]
         leader.flags["listen_peer"] = real
         with closing(LossyProxy(real, port)):

@@ -141,14 +141,15 @@ def test_names_stay_text(command, kv, name):
         command("close", name)
 
 
-def test_a_thousand_runs_in_pages(command, kv):
+def test_a_thousand_runs_in_pages(command, kv, is_timed):
     names = [f"many-{number:04d}" for number in range(1000)]
     value = record(is_running=True, present=("a (pid 1)",)).pack(b"")
     for start in range(0, len(names), 50):
         kv.txn().then(*(raftkv.Put(f"rdzv-state/{name}", value) for name in names[start : start + 50])).commit()
     began_s = time.process_time()  # of this process, in which the command runs: a clock would measure the machine
     assert [run["run"] for run in command("list", "many-", "-o", "json")] == names
-    assert time.process_time() - began_s < 10
+    if is_timed:
+        assert time.process_time() - began_s < 10
     found = []
     while page := command("list", "many-", "--limit", "300", "-o", "json", *(["--after", found[-1]] if found else [])):
         found += [run["run"] for run in page]

@@ -15,12 +15,13 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.offices import is_too_slow
+from .harness.offices import is_too_slow, leading_term, one_transfer
 from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 
 EXIT_MAX_S = 5.0
+EXIT_DEADLINE_S = 60.0
 # etcd needs 0.11 to 0.23 s. An election by timeout would take at least 1 s: below that, leadership was handed over.
 HANDOVER_GAP_MAX_S = 0.9
 LOG_LEVEL_LINE = re.compile(r"log level\W+(?:is |now |set to )*(\w+)", re.IGNORECASE)
@@ -32,39 +33,44 @@ def cluster(healthy):
     return healthy
 
 
-def test_sigterm_of_the_leader_hands_leadership_over(cluster):
+@pytest.fixture
+def exit_s(is_timed):
+    """How long a member may take to exit."""
+    return EXIT_MAX_S if is_timed else EXIT_DEADLINE_S
+
+
+def test_sigterm_of_the_leader_hands_leadership_over(stable, is_timed, exit_s):
     """Exit code 0 within the grace period, no election timeout for the clients, nothing lost."""
-    with LibraryWorkload(cluster.endpoints) as workload:
+    with LibraryWorkload(stable.endpoints) as workload:
         workload.wait_acknowledged(200)
-        leader = cluster.leader()
-        term = cluster.statuses()[leader.name]["term"]
-        terminated_at_s = time.monotonic()
-        assert leader.terminate(EXIT_MAX_S) == 0
-        workload.wait_acknowledged(200)
-        gap = gap_s(workload, terminated_at_s)
+        leader = stable.leader()
+        with one_transfer(stable):
+            terminated_at_s = time.monotonic()
+            assert leader.terminate(exit_s) == 0
+            workload.wait_acknowledged(200)
+        if is_timed:
+            assert gap_s(workload, terminated_at_s) < HANDOVER_GAP_MAX_S
         ledger = workload.stop()
-    assert gap < HANDOVER_GAP_MAX_S, f"{gap:.2f} s without an acknowledged write"
     assert ledger.count(UNKNOWN) == 0, ledger.errors
-    successor = cluster.leader()
-    assert successor is not leader
-    assert cluster.statuses()[successor.name]["term"] == term + 1, "one transfer is one election"
-    check_everywhere(cluster, ledger)
+    check_everywhere(stable, ledger)
 
 
-def test_sigterm_of_a_follower_costs_nothing(cluster):
-    """Exit code 0 and no gap."""
-    with LibraryWorkload(cluster.endpoints) as workload:
+def test_sigterm_of_a_follower_costs_nothing(stable, is_timed, exit_s):
+    """Exit code 0, no election and no gap."""
+    with LibraryWorkload(stable.endpoints) as workload:
         workload.wait_acknowledged(100)
-        follower = cluster.followers()[0]
+        follower, term = stable.followers()[0], leading_term(stable)
         terminated_at_s = time.monotonic()
-        assert follower.terminate(EXIT_MAX_S) == 0
+        assert follower.terminate(exit_s) == 0
         workload.wait_acknowledged(100)
-        assert gap_s(workload, terminated_at_s) < HANDOVER_GAP_MAX_S
+        if is_timed:
+            assert gap_s(workload, terminated_at_s) < HANDOVER_GAP_MAX_S
         ledger = workload.stop()
-    check_everywhere(cluster, ledger)
+    assert leading_term(stable) == term
+    check_everywhere(stable, ledger)
 
 
-def test_all_members_end_cleanly_and_come_back(cluster):
+def test_all_members_end_cleanly_and_come_back(cluster, exit_s):
     """The last one has nobody to hand over to, and still ends within the grace period with exit code 0.
 
     Ctrl-C does the same as SIGTERM.
@@ -73,7 +79,7 @@ def test_all_members_end_cleanly_and_come_back(cluster):
         connection.put(b"kept", b"1")
     for node, number in zip(cluster.nodes, (signal.SIGTERM, signal.SIGINT, signal.SIGTERM), strict=True):
         node.daemon.send(number)
-    assert [node.daemon.wait_exit(EXIT_MAX_S + 1) for node in cluster.nodes] == [0, 0, 0]
+    assert [node.daemon.wait_exit(exit_s + 1) for node in cluster.nodes] == [0, 0, 0]
     cluster.start()
     with cluster.leader().connect() as connection:
         assert connection.get(b"kept") == b"1"
@@ -89,24 +95,26 @@ def test_second_sigterm_ends_at_once(cluster):
         leader.daemon.send(signal.SIGTERM)
         leader.daemon.wait_logged("SIGTERM: shutting down")
         leader.daemon.send(signal.SIGTERM)
-        leader.daemon.wait_exit(EXIT_MAX_S)
+        leader.daemon.wait_exit(EXIT_DEADLINE_S)
         assert "second signal SIGTERM: exiting at once" in leader.daemon.log_text()
 
 
-def test_leadership_moves_around_under_load(cluster):
+def test_leadership_moves_around_under_load(stable, is_timed):
     """Asked for, six times in a row: each transfer is one election, without a pause worth the name."""
-    with LibraryWorkload(cluster.endpoints) as workload:
+    with LibraryWorkload(stable.endpoints) as workload:
         workload.wait_acknowledged(100)
         for turn in range(6):
-            leader = cluster.leader()
-            target = cluster.others(leader)[turn % 2]
-            asked_at_s = wait_until(lambda: asked_to_hand_over(leader, target), f"{target.name} to take over")  # noqa: B023 - used at once
-            wait_until(lambda: cluster.current_leader() is target, f"{target.name} to lead")  # noqa: B023 - used at once
+            leader = stable.leader()
+            target = stable.others(leader)[turn % 2]
+            with one_transfer(stable):
+                asked_at_s = wait_until(lambda: asked_to_hand_over(leader, target), f"{target.name} to take over")  # noqa: B023 - used at once
+            assert stable.leader() is target
             workload.wait_acknowledged(50)
-            assert gap_s(workload, asked_at_s) < HANDOVER_GAP_MAX_S
+            if is_timed:
+                assert gap_s(workload, asked_at_s) < HANDOVER_GAP_MAX_S
         ledger = workload.stop()
     assert ledger.count(UNKNOWN) == 0, ledger.errors
-    check_everywhere(cluster, ledger)
+    check_everywhere(stable, ledger)
 
 
 def asked_to_hand_over(leader: Node, target: Node) -> float | None:
@@ -120,16 +128,16 @@ def asked_to_hand_over(leader: Node, target: Node) -> float | None:
     return asked_at_s
 
 
-def test_sigterm_right_after_the_start(make_cluster):
+def test_sigterm_right_after_the_start(make_cluster, exit_s):
     """A member that has found nobody yet ends as cleanly."""
     cluster = make_cluster()
     node = cluster.nodes[0]
     node.start()
     wait_until(lambda: node.http_get("/livez")[0] == 200, "the member to live")
-    assert node.terminate(EXIT_MAX_S) == 0
+    assert node.terminate(exit_s) == 0
 
 
-def test_requests_in_flight_are_answered_before_the_end(cluster):
+def test_requests_in_flight_are_answered_before_the_end(cluster, exit_s):
     """What was taken before SIGTERM is finished or refused, never dropped silently while others are served."""
     leader = cluster.leader()
     with leader.connect() as connection:
@@ -141,7 +149,7 @@ def test_requests_in_flight_are_answered_before_the_end(cluster):
                 answers.append(connection.answer(request_id, timeout_s=10))
             except ConnectionEnded:
                 break
-    assert leader.daemon.wait_exit(EXIT_MAX_S) == 0
+    assert leader.daemon.wait_exit(exit_s) == 0
     assert len(answers) == len(ids), f"{len(ids) - len(answers)} requests were dropped"
     acknowledged = [number for number, answer in enumerate(answers) if answer[0] == 0]
     with cluster.leader(cluster.others(leader)).connect() as connection:

@@ -16,7 +16,7 @@ from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
-from .harness.ledger import Ledger, check_everywhere
+from .harness.ledger import REFUSED, UNKNOWN, Ledger, check_everywhere
 from .harness.offices import move_leader
 from .harness.workload import LibraryWorkload, gap_s
 
@@ -172,7 +172,7 @@ def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
     check_everywhere(late.cluster, Ledger())
 
 
-def test_two_followers_are_served_at_once(make_cluster):
+def test_two_followers_are_served_at_once(make_cluster, is_timed):
     """One copy of the store serves both, neither waits for the other, and the writers of the remaining three do not
     notice.
     """
@@ -197,8 +197,10 @@ def test_two_followers_are_served_at_once(make_cluster):
         assert not any(came_back_by_snapshot(node) for node in away), "at the same time"
         wait_until(lambda: all(map(came_back_by_snapshot, away)), "both to be installed", deadline_s=40, seen=received)
         cluster.wait_ready()
-        assert gap_s(workload, started_at_s) < 1.0
+        if is_timed:
+            assert gap_s(workload, started_at_s) < 1.0
         ledger = workload.stop()
+    assert ledger.count(UNKNOWN) == ledger.count(REFUSED) == 0, ledger.errors
     installed = {re.findall(r"installed a snapshot at index (\d+)", node.daemon.log_text())[0] for node in away}
     assert len(installed) == 1, "of one copy"
     check_everywhere(cluster, ledger)
@@ -228,7 +230,7 @@ def small(make_cluster):
     return make_cluster(environment=SMALL_LOG).start()
 
 
-def test_follower_returns_by_snapshot_while_the_leader_serves(small):
+def test_follower_returns_by_snapshot_while_the_leader_serves(small, is_timed):
     """Brought up to date and equal, without a pause for the writers; then all members come back from
     snapshot plus log.
     """
@@ -243,8 +245,10 @@ def test_follower_returns_by_snapshot_while_the_leader_serves(small):
         follower.start()
         follower.wait_ready()
         workload.wait_acknowledged(100)
-        assert gap_s(workload, started_at_s) < 1.0
+        if is_timed:
+            assert gap_s(workload, started_at_s) < 1.0
         ledger = workload.stop()
+    assert ledger.count(UNKNOWN) == ledger.count(REFUSED) == 0, ledger.errors
     assert small.leader() is leader
     check_everywhere(small, ledger)
     follower.daemon.wait_logged("installed a snapshot")

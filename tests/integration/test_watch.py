@@ -171,7 +171,7 @@ def test_a_watch_on_a_member_that_stands_still_moves_on(cluster, watchers):
     leader.resume()
 
 
-def test_a_stopped_watcher_costs_no_memory_and_delays_nobody(make_cluster, watchers, tmp_path):
+def test_a_stopped_watcher_costs_no_memory_and_delays_nobody(make_cluster, watchers, tmp_path, is_timed):
     # The log that is kept for followers would hide what is kept for the watcher, and so would freed memory in the heap:
     # the values get memory of their own, which the kernel takes back.
     cluster = make_cluster(environment={**SMALL_LOG, "MALLOC_MMAP_THRESHOLD_": "16384"}).start()
@@ -210,7 +210,8 @@ def test_a_stopped_watcher_costs_no_memory_and_delays_nobody(make_cluster, watch
 
         # Until the store has committed them, every member has the last writes in memory.
         wait_until(lambda: max(grown_bytes()) < 12 * MIB, "the members to need no more memory", seen=grown_bytes)
-        assert median(delays_s) < 1.0, "a delay by the slow watcher would be in each"
+        if is_timed:
+            assert median(delays_s) < 1.0, "a delay by the slow watcher would be in each"
         slow.send(signal.SIGCONT)
         wait_until(lambda: b"big/last" in output.read_bytes()[-1000:], "the slow watcher to catch up", deadline_s=30)
         heard = [json.loads(line) for line in output.read_bytes().splitlines()]

@@ -9,10 +9,11 @@ from raftkv_jepsen.runner import Result, run
 from raftkv_jepsen.selftest import CASES, failure_message
 from raftkv_jepsen.workloads.catalogue import WORKLOADS
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = pytest.mark.integration
 
 STALE = next(case for case in CASES if case.bug == "stale-reads")
-TRIES = 3
+TRIES = 5
+RECOVERY_DEADLINE_S = 120.0
 
 
 def told(result: Result) -> str:
@@ -34,7 +35,15 @@ def told(result: Result) -> str:
 def test_a_mix_of_faults_breaks_no_promise(tmp_path, machines, nemesis, time_s):
     faults = tuple(nemesis.split(","))
     # Half the usual rate: what is shown does not depend on it, and it leaves room on a busy machine.
-    options = Options(time_s=time_s, seed=7, nemesis=faults, out=tmp_path, machines=machines, rate=75.0)
+    options = Options(
+        time_s=time_s,
+        seed=7,
+        nemesis=faults,
+        out=tmp_path,
+        machines=machines,
+        rate=75.0,
+        recovery_s=RECOVERY_DEADLINE_S,
+    )
     result = run(options)
     assert result.word == VALID, told(result)
     assert result.faults, "nothing was injected"

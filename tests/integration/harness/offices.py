@@ -4,11 +4,17 @@ Then there is now and then an election that no test has ordered, which is no fau
 times; and whoever is handed the office may let it pass.
 """
 
+from contextlib import contextmanager
+from typing import Iterator
+
 import raftkv
 from raftkv.errors import TransferRefused
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
+# With these settings, a slow machine causes no election, and whatever waits for an election timeout misses a deadline
+# of 20 s. At fast failover, followers take turns a heartbeat apart: a longer delay of one could split the votes.
+LONG_ELECTION_TIMEOUT = {"RAFTKV_ELECTION_TIMEOUT_MS": "30000", "RAFTKV_HEARTBEAT_MS": "1000"}
 LEADER_DEADLINE_S = 15.0
 MOVE_DEADLINE_S = 30.0
 TOO_SLOW = ("leadership was not transferred", "has not answered for")
@@ -27,6 +33,22 @@ def leading_term(cluster: Cluster) -> int:
         return max((int(each["term"]) for each in cluster.statuses().values() if each["role"] == "leader"), default=0)
 
     return wait_until(newest, "a leader", deadline_s=LEADER_DEADLINE_S)
+
+
+@contextmanager
+def one_transfer(cluster: Cluster) -> Iterator[None]:
+    """Checks that leadership changes once in the block, and by a transfer.
+
+    Only the target of a transfer becomes leader without a pre-vote. After a timeout or at fast failover there is one.
+    """
+    term = leading_term(cluster)
+    logged = {node.name: len(node.daemon.log_text()) for node in cluster.nodes}
+    yield
+    wait_until(lambda: leading_term(cluster) > term, "another leader")
+    assert leading_term(cluster) == term + 1, "one transfer is one election"
+    successor = cluster.leader()
+    successor.daemon.wait_logged(f"now leader in term {term + 1},")
+    assert "now pre_candidate" not in successor.daemon.log_text()[logged[successor.name] :], "it was no transfer"
 
 
 def is_too_slow(refusal: str) -> bool:
