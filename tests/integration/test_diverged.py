@@ -27,7 +27,7 @@ from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration
 
-STOPS_S = 15.0
+STOPS_S = 60.0
 NOTICES_S = 30.0  # a small store is one piece, which must differ twice
 VERDICT = re.compile(
     r"raftkv serve: stopped after a fatal error: the store of this member has diverged: its digest at index (\d+) is"

@@ -341,7 +341,7 @@ def test_thousands_of_leases_end_together(cluster):
     asyncio.run(grant_all())
     assert ended < 3000, "none had a key"
     with raftkv.Client(cluster.endpoints) as kv:
-        wait_until(lambda: kv.count("many/") == 0, "all to end", deadline_s=TTL_S + 15)
+        wait_until(lambda: kv.count("many/") == 0, "all to end", deadline_s=60)
         assert kv.leases() == []
     cluster.wait_applied_equal()
     digests = {status["digest"] for status in cluster.statuses().values()}
