@@ -175,7 +175,8 @@ WORKERS = Action(
     workers,
     "list the workers of a queue",
     options=(QUEUE,),
-    description="A machine is set aside if jobs have failed there and then succeeded elsewhere.",
+    description="FAILURES counts the failed attempts since the machine's last success. A machine is set aside if jobs "
+    "have failed there and then succeeded elsewhere.",
     examples=(("raftkv job workers --queue train", "with their jobs, and how much of each machine is used"),),
 )
 DRAIN = Action(
@@ -196,7 +197,7 @@ DRAIN = Action(
 )
 REINSTATE = Action(
     reinstate,
-    "give jobs again to a machine that is drained or set aside",
+    "give jobs again to a machine that is drained, set aside or avoided after failures",
     (Argument("WORKER", "name of the machine, or of one of its workers"),),
     (QUEUES,),
     examples=(("raftkv job reinstate gpu-7", "in all its queues"),),

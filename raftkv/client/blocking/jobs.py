@@ -222,7 +222,8 @@ class Jobs(WorkQueue):
         """Queue a failed, timed-out or cancelled job again, with all its attempts.
 
         The job first waits for the jobs that it needs, unless they have succeeded. A recurring job starts to create
-        runs again.
+        runs again. A queued job can be retried if it has stayed away from a suspect machine for more than a minute. It
+        may then use that machine again.
 
         Args:
             job_id: The id of the job.
@@ -436,7 +437,7 @@ class Jobs(WorkQueue):
         run(self._async._expect_back(job_id, token))
 
     def reinstate(self, worker: str) -> None:
-        """Let a machine that was drained or set aside claim jobs again, for example after its repair.
+        """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
 
         Args:
             worker: The name of the machine, or of one of its workers.

@@ -1,7 +1,8 @@
 """The six promises of job placement, checked against the truth of world.py and without the placer's code.
 
-Of the cluster, the oracle reads the jobs' states, the pool's grants, which machines are set aside, and for which jobs
-a machine keeps room. It accepts the last two as excuses only if the truth justifies them.
+Of the cluster, the oracle reads the jobs' states, the pool's grants, which machines are set aside or have a counted
+failure, and for which jobs a machine keeps room. It accepts the last three as
+excuses only if the truth justifies them.
 
 Terms. A machine is *in service* if its worker runs and it is not drained. It is *healthy* if it also fails no good job.
 Job A is *ahead* of job B by priority and then by age. With a pool the class comes first. Within a class, the pool's
@@ -13,8 +14,10 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
    - Its tenant's quota or the pool's capacity forbids the start, or is needed by a job ahead that it stops.
    - The room is kept for a queued job that is ahead and can run there. Promise 2 makes that job start in the end.
    - The machine is *suspect*, and the job waits for machines that are not, or that are suspect too. It is suspect if
-     it is set aside, if the job has failed on it, or if the job has lost an attempt and the queue's latest attempt on
-     the machine has failed. The cluster cannot tell such a machine from a broken one, so promise 3 requires this.
+     it is set aside. For one minute after the job has lost an attempt, it is also suspect if the job or the queue's
+     latest attempt has failed on it. That lasts longer only while there is *evidence* against the machine: a job
+     that has failed there has succeeded elsewhere, or jobs have failed there twice while their sweep runs elsewhere.
+     A later success on the machine ends the evidence.
    - A worker of its last attempt has not ended, or was killed and its lease has not expired.
 2. PROGRESS. A *round* of a waiting job ends when all jobs have ended that ran on its machines or for its tenant at the
    round's start. The machines that keep room for a job ahead count too, if that job has room kept on the same machine
@@ -24,8 +27,9 @@ A wrong state counts once it has lasted for PATIENCE_S, which covers the electio
    running job, except within two TTLs after a machine has lost power. A round does not count if all its jobs are
    certainly ahead.
 3. FAILURES. A good job does not fail for good after it has *returned* to a broken machine that had failed it, while
-   enough healthy machines on which it had not failed were in service, however busy. Only the first failure on each
-   broken machine and the loss of a machine are unavoidable, so a job with no more attempts than those can fail.
+   enough healthy machines on which it had not failed were in service, however busy, and one of these held: the failure
+   was less than a minute ago, a failure was counted against the machine, or the machine had failed twice in a row
+   while a job of the same sweep ran well elsewhere. Otherwise nobody can tell a broken machine from a faulty job.
    A faulty job ends. A machine is set aside only after good jobs have failed on it three times, for at most an hour.
 4. STOPS. An attempt counts only if the job or one of its machines had a fault. A stop or a drain is no fault.
 5. RECURRING. A run is not created or started before all other runs of that id have ended.
@@ -42,14 +46,30 @@ from dataclasses import dataclass, field
 from typing import Iterable, Iterator, Mapping
 
 from raftkv.client.recipes.jobs.model.job import Job, unpack_job
-from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE, SET_ASIDE_TABLE, FleetKeys
+from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE, FleetKeys
 from raftkv.client.results import KeyValue
-from tests.sim.fleet.world import BROKEN, FAULTY, FOLLOWED, LOST, POOL, STOPPED, TTL_S, Host, Process, Spec, World
+from tests.sim.fleet.world import (
+    BROKEN,
+    FAULTY,
+    FOLLOWED,
+    LOST,
+    POOL,
+    STOPPED,
+    TTL_S,
+    Host,
+    Process,
+    Spec,
+    Worker,
+    World,
+)
 
 PROMISES = "room", "progress", "failures", "stops", "recurring", "reasons"
 ROOM, PROGRESS, FAILURES, STOPS, RECURRING, REASONS = PROMISES
 PATIENCE_S = 45.0
 ROUNDS_MAX = 4
+ELSEWHERE_S = 60.0
+LAG_S = 5.0
+"""The most time between an event and the cluster's reaction to it."""
 ASIDE_AFTER = 3
 ASIDE_S_MAX = 3600 * 1.1  # shared leases end up to a tenth late
 EXPLAINED_AT_ONCE = 2
@@ -79,6 +99,9 @@ class Tracked:
     killed_on: set[str] = field(default_factory=set)
     """The machines that lost power while they had a claim of its last attempt, with or without a process."""
     returned_to: str = ""
+    queued_at: float = 0.0
+    ran_until: float = float("-inf")
+    """Until when the cluster has had it as running."""
     has_fault: bool = False
     """Whether the current attempt has had a fault."""
     kept_since: float = float("inf")
@@ -115,8 +138,10 @@ class Oracle:
         self._aside: dict[tuple[str, str], float] = {}
         self._failures: Counter[str] = Counter()
         """How often good jobs have failed on each machine."""
-        self._failing: set[tuple[str, str]] = set()
-        """The queues and machines whose latest attempt has failed."""
+        self._failing: dict[tuple[str, str], list[tuple[Process, Worker | None, float]]] = {}
+        """The failures in a row of each queue and machine, each with its worker and its duration."""
+        self._evidence: dict[tuple[str, str], float] = {}
+        """When a failure was last counted against each machine of a queue."""
         self._suspected: dict[tuple[str, str], float] = {}
         self._unused_gpus = 0
         self._writes: Counter[int] = Counter()
@@ -151,6 +176,8 @@ class Oracle:
                     job.kept_since = min(job.kept_since, world.loop.now)
         elif key.startswith(prefix + SET_ASIDE_TABLE):
             self._on_aside(queue, key.removeprefix(prefix + SET_ASIDE_TABLE).decode(), exists=exists)
+        elif key.startswith(prefix + MACHINE_FAILURE_TABLE):
+            self._on_counted(queue, key.removeprefix(prefix + MACHINE_FAILURE_TABLE).decode(), exists=exists)
         elif not key.startswith(keys.requests):
             return
         world.active_at = world.loop.time()
@@ -167,13 +194,33 @@ class Oracle:
             if self._failures[name] < ASIDE_AFTER:
                 self.fail(Broken(FAILURES, f"{name} is set aside after {self._failures[name]} failed good jobs", name))
 
+    def _on_counted(self, queue: str, name: str, *, exists: bool) -> None:
+        now = self._world.loop.now
+        self._world.note(f"{name} has {'a' if exists else 'no'} counted failure in {queue}")
+        self._evidence.pop((queue, name), None)
+        if not exists:
+            return
+        self._evidence[queue, name] = now
+        failed = [one for one in self.jobs.values() if one.spec.queue == queue and name in one.failed_on]
+        running = {one.spec.sweep for one in self.jobs.values() if now < one.ran_until + LAG_S}
+        siblings = [one for one in failed if one.spec.sweep in running and one.job.state != "succeeded"]
+        # A faulty sweep whose jobs fail after different times can pass for a good one, but it counts only once.
+        self._failures[name] += any(one.spec.is_faulty for one in siblings)
+        if siblings and sum(one.job.attempt for one in failed) + len(self._failing.get((queue, name), ())) > 2:
+            self.seen["failures counted while their sweep runs"] += 1
+        elif not any(one.job.state == "succeeded" for one in failed):
+            self.fail(Broken(FAILURES, f"a failure is counted against {name} without evidence", name))
+
     def _on_job(self, job: Job, age: int) -> None:
         world = self._world
         if job.id not in self.jobs:
             self._check_no_other_run(job.id, (one.id for one in self.jobs.values() if not one.job.has_ended))
         tracked = self.jobs.setdefault(job.id, Tracked(world.spec_of(job.id), job, age))
         old, tracked.job = tracked.job, job
+        if "running" in (old.state, job.state):
+            tracked.ran_until = float("inf") if job.state == "running" else world.loop.now
         if job.state == "queued":
+            tracked.queued_at = tracked.queued_at if job.id in self._queued else world.loop.now
             self._queued[job.id] = tracked
         elif self._queued.pop(job.id, None):
             tracked.kept_since = tracked.room_since = float("inf")
@@ -214,7 +261,10 @@ class Oracle:
         assert used.isdisjoint(process.started.devices), f"a device of {host.name} is given twice"
         others = [one for one in self._in_service(job) if not one.is_broken and one.name not in job.failed_on]
         if host.is_broken and host.name in job.broken_on and len(others) >= job.spec.workers:
-            job.returned_to = host.name
+            if self._must_avoid(job, host):
+                job.returned_to = host.name
+            else:
+                self.seen["returns to a broken machine without evidence"] += 1
         for other in self._queued.values():
             is_behind = job in other.next_on.get(host.name, ()) and other in self._kept()[host.name]
             if is_behind and not _fits(job.spec.amounts, self._free(host, [other])):
@@ -223,14 +273,17 @@ class Oracle:
 
     def _on_ended(self, process: Process) -> None:
         job, name = self.jobs[process.id], process.host.name
+        place, now = (job.spec.queue, name), self._world.loop.now
         job.has_fault |= process.cause in (FAULTY, BROKEN, LOST)
         if process.cause == BROKEN:
             job.broken_on.add(name)
         if not process.cause:
-            self._failing.discard((job.spec.queue, name))
+            self._failing.pop(place, None)
+            if self._evidence.get(place, now) < process.began - LAG_S:
+                del self._evidence[place]
         elif process.cause not in (STOPPED, FOLLOWED):  # the cluster cannot see why a rank has timed out
             job.failed_on.add(name)
-            self._failing.add((job.spec.queue, name))
+            self._failing.setdefault(place, []).append((process, process.host.worker, now - process.began))
             self._failures[name] += not job.spec.is_faulty
 
     # The truth.
@@ -240,7 +293,22 @@ class Oracle:
 
     def _is_suspect(self, job: Tracked, host: Host) -> bool:
         place = job.spec.queue, host.name
-        return place in self._aside or host.name in job.failed_on or (job.job.attempt > 0 and place in self._failing)
+        has_failed = host.name in job.failed_on or (job.job.attempt > 0 and place in self._failing)
+        is_recent = self._world.loop.now < job.queued_at + ELSEWHERE_S
+        return place in self._aside or (has_failed and (is_recent or place in self._evidence))
+
+    def _must_avoid(self, job: Tracked, host: Host) -> bool:
+        """Whether the cluster can know that the job must not go back to this machine, on which it has failed."""
+        place, now = (job.spec.queue, host.name), self._world.loop.now
+        if now < job.queued_at + ELSEWHERE_S - LAG_S or self._evidence.get(place, now) < now - LAG_S:
+            return True
+        # Of a gang, only the rank that reports first is known to have failed.
+        row = [(one, took) for one, by, took in self._failing.get(place, ()) if by is host.worker]
+        row = [(one, took) for one, took in row if one.spec.workers == 1]
+        own = [took for one, took in row if one.id == job.id]
+        siblings = (one for one in self._world.running if one.spec.sweep == job.spec.sweep)
+        ages = [now - one.began for one in siblings if one.host.name not in job.failed_on]
+        return len(row) > 1 and bool(own) and max(ages, default=0) > 2 * own[-1] + PATIENCE_S
 
     def _usable_now(self, job: Tracked) -> list[Host]:
         """The healthy machines that have room for the job, and that it has no reason to avoid."""
@@ -461,6 +529,7 @@ class Oracle:
             }.get(words[0])
             return is_true is not None and any(map(is_true, jobs))
 
+        is_recent = self._world.loop.now < job.queued_at + ELSEWHERE_S
         then = f"asks pool {POOL} for a grant" if self._world.pool and job.gpus else "starts"
         if names := says(f"It is the next one on (.*), and {then} when {amounts} is free there"):
             job.next_on = {name: set(self._queued.values()).difference(ahead) for name in names}
@@ -481,10 +550,14 @@ class Oracle:
             count = int(names[0].split()[0]) if names[0].endswith(" machines") else int(hosts[names[0]] in able)
             has_rival = any(set(able).intersection(self._in_service(one)) for one in ahead)
             yield has_rival and max(sum(not self._is_suspect(job, one) for one in able), 1) <= count <= len(able)
-        if names := says("It does not go back to (.*), where it has failed"):
-            yield job.failed_on.issuperset(names)
-        if names := says("It avoids (.*), where the latest jobs have failed"):
-            yield all((spec.queue, name) in self._failing for name in names)
+        if names := says("For up to a minute it does not go back to (.*), where it has failed"):
+            yield is_recent and job.failed_on.issuperset(names)
+        if names := says("For up to a minute it avoids (.*), where the latest jobs have failed"):
+            yield is_recent and all((spec.queue, name) in self._failing for name in names)
+        if names := says("It avoids (.*), where jobs fail that run well elsewhere, until .*`reinstate`"):
+            yield all((spec.queue, name) in self._evidence for name in names)
+        if names := says(f"So far, {job.job.attempt} of {spec.attempts} attempts failed(?: on )?(.*)"):
+            yield job.failed_on.issuperset(filter(None, names))
         if names := says("Set aside, because jobs have failed there and then succeeded elsewhere: (.*)"):
             yield all((spec.queue, name) in self._aside for name in names)
         if names := says(f"It needs {spec.workers} machines at once, and only (.*) can do it"):

@@ -1,4 +1,4 @@
-"""Short seeds keep the promises, and the oracle catches each planted fault. Most of these were rules of 0.4.0."""
+"""Short seeds keep the promises, and the oracle catches each planted fault. Most were rules of a release."""
 
 import re
 from dataclasses import replace
@@ -15,6 +15,7 @@ from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.queries import explain
 from raftkv.client.recipes.jobs.storage.runs import read_runs
 from raftkv.client.recipes.jobs.upkeep import cron, settling
+from raftkv.client.recipes.jobs.worker import failing_machines
 from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
 from raftkv.client.recipes.jobs.worker.failing_machines import Period
 from tests.sim.fleet.promises import FAILURES, PROGRESS, REASONS, RECURRING, ROOM, STOPS, Broken
@@ -64,7 +65,15 @@ async def broken_machine(world):
     await boot(world, "a", "b")
     world.set_broken(world.hosts["a"], True)
     for number in range(3):
-        await world.submit(Spec(f"sweep{number}", 5 * HOUR_S, {"gpu": 4}))
+        await world.submit(Spec(f"sweep-{number}", 5 * HOUR_S, {"gpu": 4}))
+
+
+async def missing_file_beside_a_training(world):
+    await boot(world, "a", "b")
+    await world.submit(Spec("training", 72 * HOUR_S, {"gpu": 4}))
+    await world.loop.sleep(10)
+    for number in range(3):
+        await world.submit(Spec(f"sweep-{number}", 1, {"gpu": 4}, is_faulty=True))
 
 
 async def gang_on_a_broken_machine(world):
@@ -125,12 +134,16 @@ def each_job_with_an_offer_is_called_the_next_one(patch):
 
 
 def machines_are_avoided_for_a_minute(patch):
-    avoided, since = Failures.avoided, {}
+    patch(failing_machines, "is_evidence", lambda *_: False)
 
-    def for_a_minute(failures, *job):
-        return avoided(failures, *job) if time() < since.setdefault(repr(job), time()) + 60 else set()
 
-    patch(Failures, "avoided", for_a_minute)
+def machines_are_avoided_however_long_that_takes(patch):
+    avoided = Failures.avoided
+    patch(Failures, "avoided", lambda failures, *job: avoided(failures, *job[:-1], is_late=False))
+
+
+def any_running_job_is_evidence(patch):
+    patch(failing_machines, "is_evidence", lambda *_: True)
 
 
 def gangs_avoid_no_machine(patch):
@@ -170,6 +183,8 @@ PLANTED = [
     (PROGRESS, two_models, jobs_ask_the_pool_without_room),
     (PROGRESS, merge_during_a_sweep, jobs_without_a_grant_come_last),
     (FAILURES, broken_machine, machines_are_avoided_for_a_minute),
+    (ROOM, missing_file_beside_a_training, machines_are_avoided_however_long_that_takes),
+    (FAILURES, missing_file_beside_a_training, any_running_job_is_evidence),
     (FAILURES, gang_on_a_broken_machine, gangs_avoid_no_machine),
     (FAILURES, faulty_jobs, each_failure_counts_against_its_machine),
     (STOPS, stops_under_a_gang, a_stop_is_reported_after_the_exit),

@@ -53,6 +53,16 @@ class Spec:
     attempts: int = 3
     is_faulty: bool = False
 
+    @property
+    def sweep(self) -> str:
+        """The jobs NAME-0, NAME-1 and so on form a sweep."""
+        return self.id.partition("-")[0]
+
+    @property
+    def command(self) -> str:
+        """Each sweep runs another program, and its jobs differ in a number."""
+        return self.sweep.translate(str.maketrans("0123456789", "abcdefghij")) + self.id.removeprefix(self.sweep)
+
     def __str__(self) -> str:
         needs = ",".join(f"{name}={amount}" for name, amount in self.amounts.items())
         who = f"tenant {self.tenant}, queue {self.queue}, priority {self.priority} {self.priority_class}"
@@ -107,6 +117,7 @@ class Process:
         self.id = started.claim.id
         self.spec = world.spec_of(self.id)
         self.attempt = self.id, started.claim.job.history[-1]["when"]
+        self.began = world.loop.now
         self.is_on_broken_host = host.is_broken
         """A process that has started before its machine broke runs to its end."""
         self.cause = ""
@@ -207,7 +218,7 @@ class World:
             name: getattr(spec, name) for name in ("workers", "tenant", "priority", "priority_class", "attempts")
         }
         self.note(f"{spec.id} is submitted: {spec} {schedule or ''}")
-        await self.kv.jobs(spec.queue).submit("true", job_id=spec.id, resources=resources, **options, **schedule)
+        await self.kv.jobs(spec.queue).submit(spec.command, job_id=spec.id, resources=resources, **options, **schedule)
 
     async def remove(self, spec: Spec) -> None:
         self.note(f"{spec.id} is cancelled and removed")

@@ -31,6 +31,7 @@ from raftkv.client.recipes.jobs.model.job import (
     shortened,
 )
 from raftkv.client.recipes.jobs.model.options import NewJob, Payload
+from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.queries.explain import reason
 from raftkv.client.recipes.jobs.queries.summary import JobSummary, summarize, wait_for_all
 from raftkv.client.recipes.jobs.queries.watching import changes_of, changes_of_all, wait_for_end
@@ -282,7 +283,8 @@ class AsyncJobs(AsyncWorkQueue):
         """Queue a failed, timed-out or cancelled job again, with all its attempts.
 
         The job first waits for the jobs that it needs, unless they have succeeded. A recurring job starts to create
-        runs again.
+        runs again. A queued job can be retried if it has stayed away from a suspect machine for more than a minute. It
+        may then use that machine again.
 
         Args:
             job_id: The id of the job.
@@ -299,7 +301,8 @@ class AsyncJobs(AsyncWorkQueue):
             job = await self._table.get(job_id)
             await check_needed_labels(self._table, job)
             known = await read_dependencies(self._table, [job])
-            change = await retry_change(self._table, job, retried(job, known, self._worker))
+            is_held_back = bool(job.failed_on) and (await self._workers.failures.read()).holds_back(job)
+            change = await retry_change(self._table, job, retried(job, known, self._worker, is_held_back=is_held_back))
             (written,) = (await self._table.write_batch([change])).jobs
             if written is not None:
                 return (await recheck_dependencies(self._table, [written]))[0]
@@ -458,7 +461,8 @@ class AsyncJobs(AsyncWorkQueue):
         if state is None and not labels and not owner:
             raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")
         chosen = partial(self.scan, state=state, labels=labels, owner=owner)
-        return await BulkChange(self._table, action, self._worker).apply(chosen)
+        failures = await self._workers.failures.read() if action == "retry" else Failures()
+        return await BulkChange(self._table, action, self._worker, is_held_back=failures.holds_back).apply(chosen)
 
     async def prioritize(self, job_id: str, priority: int) -> Job:
         """Change the priority of a job. For a running job, it applies from the next attempt on.
@@ -520,7 +524,7 @@ class AsyncJobs(AsyncWorkQueue):
         await self._workers.expect_back(job_id, token)
 
     async def reinstate(self, worker: str) -> None:
-        """Let a machine that was drained or set aside claim jobs again, for example after its repair.
+        """Let a machine that was drained, set aside or suspect claim all jobs again, for example after its repair.
 
         Args:
             worker: The name of the machine, or of one of its workers.

@@ -11,6 +11,7 @@ from typing import Final, Iterator, NamedTuple
 
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import QUEUED, as_id, is_queue_name
+from raftkv.client.recipes.jobs.placement.avoidance import Failures, is_minute_over, queued_at
 from raftkv.client.recipes.jobs.placement.records import (
     TURN_START,
     Kind,
@@ -24,13 +25,14 @@ from raftkv.client.recipes.jobs.storage.keys import (
     DOCUMENT_TABLE,
     FAILING_TABLE,
     FLEET_TABLE,
+    MACHINE_FAILURE_TABLE,
     QUEUED_TABLE,
     SET_ASIDE_TABLE,
     FleetKeys,
 )
 from raftkv.client.recipes.jobs.storage.reading import DOCUMENTS_READ
 from raftkv.client.recipes.jobs.storage.table import JobTable
-from raftkv.client.recipes.jobs.worker.failing_machines import is_aside_key
+from raftkv.client.recipes.jobs.worker.failing_machines import failures_in, is_aside_key
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
@@ -61,14 +63,18 @@ class Mirror:
         self.requests: dict[int, KeyValue] = {}
         """The keys of the requests to the pool, by their leases."""
         self.drained: set[str] = set()
-        self.set_aside: set[str] = set()
-        self.failed_in_a_row: dict[str, int] = {}
+        self._set_aside: set[str] = set()
+        self._failed_in_a_row: dict[str, int] = {}
+        self._suspects: set[str] = set()
+        self.failures = Failures(self._set_aside, self._failed_in_a_row, self._suspects)
         self.is_paused = False
         self.by_kind: dict[Kind, list[Queued]] = {}
         self._jobs: dict[str, Queued] = {}
         self._entries: dict[str, KeyValue] = {}
         """The entry in `q/` of each queued job, by id."""
         self._unread: dict[str, None] = {}
+        self._not_late: dict[str, float] = {}
+        """When each job was queued that has failed an attempt and is not late yet."""
         self._at_work: dict[str, dict[bytes, Revision]] = {}
 
     @property
@@ -82,6 +88,14 @@ class Mirror:
             queued_at = self._entries[job.id].create_revision
             if all(claimed_at > queued_at for claimed_at in self._at_work.get(job.id, {}).values()):
                 yield job
+
+    def update_late(self) -> list[str]:
+        """Give the jobs that have become late (placement/avoidance.py) their new kind, and return their ids."""
+        late = [self._jobs[job_id] for job_id, since in self._not_late.items() if is_minute_over(since)]
+        for job in late:
+            self._forget(job.id)
+            self._add(job._replace(kind=job.kind._replace(is_late=True)))
+        return [job.id for job in late]
 
     def is_queued(self, job_id: str) -> bool:
         return job_id in self._entries
@@ -103,6 +117,7 @@ class Mirror:
             table.drained_key(""),
             prefix + SET_ASIDE_TABLE,
             prefix + FAILING_TABLE,
+            prefix + MACHINE_FAILURE_TABLE,
             prefix + AT_WORK_TABLE,
             prefix + QUEUED_TABLE,
         ):
@@ -157,11 +172,13 @@ class Mirror:
                 if not workers:
                     del self._at_work[job_id]
         elif part == SET_ASIDE_TABLE:
-            _set_member(self.set_aside, name.decode(errors="replace"), exists and is_aside_key(entry))
+            _set_member(self._set_aside, name.decode(errors="replace"), exists and is_aside_key(entry))
+        elif part == MACHINE_FAILURE_TABLE:
+            _set_member(self._suspects, name.decode(errors="replace"), exists and failures_in(entry) > 0)
         elif part == FAILING_TABLE:
-            self.failed_in_a_row[machine := name.decode(errors="replace")] = entry.version
+            self._failed_in_a_row[machine := name.decode(errors="replace")] = entry.version
             if not exists:
-                del self.failed_in_a_row[machine]
+                del self._failed_in_a_row[machine]
         elif key == table.paused_key:
             self.is_paused = exists
         elif key.startswith(table.drained_key("")):
@@ -198,10 +215,16 @@ class Mirror:
         if job is None or job.state != QUEUED:
             return
         turn = (TURN_START, -job.priority, document.create_revision, job.order)
-        queued = self._jobs[job_id] = Queued(turn, job_id, kind_of(job))
-        insort(self.by_kind.setdefault(queued.kind, []), queued)
+        self._add(queued := Queued(turn, job_id, kind_of(job)))
+        if job.attempt and not queued.kind.is_late:
+            self._not_late[job_id] = queued_at(job)
+
+    def _add(self, job: Queued) -> None:
+        self._jobs[job.id] = job
+        insort(self.by_kind.setdefault(job.kind, []), job)
 
     def _forget(self, job_id: str) -> None:
+        self._not_late.pop(job_id, None)
         if (job := self._jobs.pop(job_id, None)) is not None:
             others = self.by_kind[job.kind]
             del others[bisect_left(others, job)]

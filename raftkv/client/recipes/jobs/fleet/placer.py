@@ -7,7 +7,7 @@ ends. All offers are attached to that lease, so the next placer begins without a
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import Final, Iterable, Iterator, Mapping, Sequence
 
 from raftkv.client.process.clock import monotonic
@@ -22,7 +22,6 @@ from raftkv.client.recipes.jobs.fleet.mirror import Mirror
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.older_clients.gpu_models import offer_for
 from raftkv.client.recipes.jobs.placement.amounts import fits, used_by
-from raftkv.client.recipes.jobs.placement.avoidance import Failures
 from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placement, plan
 from raftkv.client.recipes.jobs.placement.pool_turns import PoolTurns, demand_of, is_kept, kept_turn, turn_in_pool
 from raftkv.client.recipes.jobs.placement.records import GrantRecord, Kind, Turn, pack, unpack_offer
@@ -43,6 +42,10 @@ Meanwhile the other placers make their offers, so that the turns decide who gets
 """
 GRANT_HELD_S: Final = 2.0
 """A grant is given back after this time if no machine has room for its job."""
+EXAMINE_S: Final = 10.0
+"""How often the placer looks for evidence against the machines on which queued jobs have failed."""
+EXAMINED_MAX: Final = 32
+"""For how many of those jobs it looks at once."""
 IDLE_FACTOR: Final = 3.0
 """After a plan, the placer pauses this many times as long as the planning took.
 
@@ -81,6 +84,9 @@ class _Placer:
         self._pool_name = pool
         self._pool: PoolInfo | None = None
         self._pool_read_at = float("-inf")
+        self._examined_at = float("-inf")
+        self._suspects: set[str] = set()
+        """The machines that were suspect at the last plan."""
         self._room_since: dict[tuple[object, ...], float] = {}
         """Since when each job that needs a grant has had room, by its id and its machines."""
         self._requests: Requests | None = None
@@ -113,7 +119,7 @@ class _Placer:
             self._changed.clear()
             if mirror.revision >= self._written:  # otherwise the mirror lacks the placer's own latest offers
                 await keep_trying(self._kv, "place jobs", self._place, unless=LockLost)
-            # Without a change, only the time can alter the plan: a grant is given back, or a refusal ends.
+            # Without a change, only the time can alter the plan: a job becomes late, or a grant or refusal ends.
             if mirror.is_complete or mirror.revision < self._written:
                 await wait_for_event(self._changed, UPKEEP_S if mirror.by_kind else None)
 
@@ -121,6 +127,8 @@ class _Placer:
         """Make one plan and write its offers. With a pool, also adjust the requests for grants."""
         mirror = self._mirror
         await mirror.read_documents()
+        if await self._finds_suspects():
+            return  # the next plan follows when the mirror has them
         await self._read_pool()
         has_tenants = self._pool is not None and (self._pool.settings.get("share") or self._pool.settings["quotas"])
         granted = await self._read_grants() if has_tenants and mirror.by_kind else []
@@ -130,7 +138,7 @@ class _Placer:
             for lease, record in mirror.machines.items()
             if record.pool == self._pool_name and record.machine not in mirror.drained and not mirror.is_paused
         }
-        fleet = Fleet(usable, Failures(mirror.set_aside, mirror.failed_in_a_row))
+        fleet = Fleet(usable, mirror.failures._replace(suspects=self._suspects))
         offered: dict[str, list[int]] = {}
         for key, presence, job_id in mirror.offered():
             if key not in self._left_room:
@@ -150,6 +158,24 @@ class _Placer:
             await self._write(placements, turns.notes | requests.refusals)
             await requests.adjust(wanted, avoid, pool, withdraws=mirror.is_complete)
         await asyncio.sleep(IDLE_FACTOR * planned_s)
+
+    async def _finds_suspects(self) -> bool:
+        """Look for evidence against machines before jobs go back to them. Returns whether a machine became suspect."""
+        mirror, before = self._mirror, self._suspects
+        # The plan uses this copy. So evidence that expires meanwhile is looked for again before any job goes back.
+        self._suspects, late = {*mirror.failures.suspects}, mirror.update_late()
+        if not late and before <= self._suspects and monotonic() < self._examined_at + EXAMINE_S:
+            return False
+        kinds = [jobs for kind, jobs in mirror.by_kind.items() if not self._suspects.issuperset(kind.failed_on)]
+        if not kinds:
+            return False
+        self._examined_at = float("-inf")  # if a request fails, the next plan tries again
+        firsts = (job.id for jobs in zip_longest(*kinds) for job in jobs if job is not None)
+        ids = [*dict.fromkeys([*late[:EXAMINED_MAX], *islice(firsts, EXAMINED_MAX)])]
+        queued = filter(None, await self._jobs._table.find_all(ids))
+        written = await self._jobs._workers.failures.examine(queued, mirror.failures)
+        self._examined_at, self._written = monotonic(), max(self._written, written)
+        return written > 0
 
     def _plan_with_pool(
         self,

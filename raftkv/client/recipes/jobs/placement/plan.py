@@ -89,7 +89,7 @@ class Fleet:
         if not (kind.retries or kind.failed_on or self._failures.set_aside):
             return leases
         names = [self.machines[lease].machine for lease in leases]
-        avoided = self._failures.avoided(names, kind.workers, kind.failed_on, kind.retries)
+        avoided = self._failures.avoided(names, kind.workers, kind.failed_on, kind.retries, kind.is_late)
         return [lease for lease, name in zip(leases, names, strict=True) if name not in avoided]
 
 

@@ -22,7 +22,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.amounts import Amounts, fits, numbers_of
-from raftkv.client.recipes.jobs.placement.avoidance import retries_of
+from raftkv.client.recipes.jobs.placement.avoidance import is_late, retries_of
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
@@ -44,6 +44,8 @@ class Kind(NamedTuple):
     submitter: str = ""
     retries: int = 0
     """See `retries_of`."""
+    is_late: bool = False
+    """See `is_late`. This field of a queued job changes with time."""
 
     @property
     def owner(self) -> str:
@@ -52,13 +54,16 @@ class Kind(NamedTuple):
     @property
     def id(self) -> str:
         """A hash of the kind, which identifies it in keys."""
-        fields = self if self.retries else self[:-1]  # placers up to version 0.4.0 know no `retries`
+        # Placers up to version 0.4.0 know no `retries`, and those of version 0.5.0 no `is_late`.
+        fields = self if self.is_late else self[:-1] if self.retries else self[:-2]
         return blake2b(json.dumps(fields).encode(), digest_size=8).hexdigest()
 
 
 def kind_of(job: Job) -> Kind:
     resources, failed_on = tuple(sorted(job.resources.items())), tuple(job.failed_on)
-    return Kind(job.tenant, job.priority_class, job.workers, resources, failed_on, job.submitter, retries_of(job))
+    return Kind(
+        job.tenant, job.priority_class, job.workers, resources, failed_on, job.submitter, retries_of(job), is_late(job)
+    )
 
 
 def is_silent(worker_name: str, resources: Mapping[str, Any], present: Container[str]) -> bool:

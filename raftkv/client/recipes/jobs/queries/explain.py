@@ -18,7 +18,7 @@ from raftkv.client.recipes.jobs.model.job import (
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry
 from raftkv.client.recipes.jobs.model.options import user_resources
 from raftkv.client.recipes.jobs.model.resources import GPU_MODEL, has_all
-from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, listed_machines
+from raftkv.client.recipes.jobs.placement.avoidance import NAMES_LISTED, failed_attempts, listed_machines
 from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.placement.records import is_silent, read_machines
 from raftkv.client.recipes.jobs.storage import label_waits
@@ -49,7 +49,12 @@ class Workers(NamedTuple):
 
 async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     """Explain why a job is not running, or return "" if it runs or has succeeded. `prefix` is that of its queue."""
-    table = JobTable(kv, prefix)
+    why = await _reason(JobTable(kv, prefix), job)
+    return f"{why} So far, {failed_attempts(job)}." if job.state == QUEUED and job.attempt else why
+
+
+async def _reason(table: JobTable, job: Job) -> str:
+    kv, prefix = table.kv, table.prefix
     if job.state == QUEUED:
         if await kv.get_kv(table.paused_key) is not None:
             return "The queue is paused."
@@ -72,7 +77,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         answering = {worker.machine for worker in able if not is_silent(worker.name, worker.resources, present)}
         silent = sorted({worker.machine for worker in able}.difference(answering, drained))
         able = [worker for worker in able if worker.machine not in (*drained, *silent)]
-        avoided = avoided_among(able, job, failures)
+        avoided = avoided_among(await others.awaited(able, job, failures.suspects), job, failures)
         idle = [worker for worker in able if not worker.jobs]
         # Workers that are set aside poll instead of registering as idle, so the census has only the busy ones.
         polling = sum(worker.is_set_aside and worker.machine not in avoided for worker in idle)

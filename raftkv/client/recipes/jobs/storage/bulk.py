@@ -40,7 +40,7 @@ class BulkChange:
     """One call of `change_all`.
 
     `who` is the caller's name in the history, and `note` returns the reason for a cancellation that is recorded there.
-    Each batch is written only if all `conditions` hold.
+    Each batch is written only if all `conditions` hold. A retry also takes the queued jobs for which `is_held_back`.
     """
 
     def __init__(
@@ -50,7 +50,9 @@ class BulkChange:
         who: str,
         note: Callable[[Job], str] = lambda _: "",
         conditions: Sequence[Compare] = (),
+        is_held_back: Callable[[Job], bool] = lambda _: False,
     ) -> None:
+        self._is_held_back = is_held_back
         self._note = note
         self._conditions = conditions
         self._table = table
@@ -85,11 +87,14 @@ class BulkChange:
         # Only the ids are kept, because the documents of a large queue do not fit into memory.
         places, sweeps = {}, set()
         async for job in jobs:
-            if IS_POSSIBLE[self._action](job):
+            if self._applies_to(job):
                 places[job.id] = self._sort_key(job)
                 if job.max_failures and self._action == "retry":
                     sweeps.add(sweep_name(job))
         return places, sweeps
+
+    def _applies_to(self, job: Job) -> bool:
+        return IS_POSSIBLE[self._action](job) or (self._action == "retry" and self._is_held_back(job))
 
     def _sort_key(self, job: Job) -> tuple[int, int]:
         """The sort key that decides when this job is changed."""
@@ -108,7 +113,7 @@ class BulkChange:
             left = ids[first : first + BATCH_JOBS_MAX]
             # A job that another client has changed meanwhile is read again before any later job is changed.
             while left:
-                jobs = [job for job in await self._table.find_all(left) if job and IS_POSSIBLE[self._action](job)]
+                jobs = [job for job in await self._table.find_all(left) if job and self._applies_to(job)]
                 if spares_running:
                     spared += [job.id for job in jobs if job.state == RUNNING]
                     jobs = [job for job in jobs if job.state != RUNNING]
@@ -155,7 +160,8 @@ class BulkChange:
                 continue
             try:
                 await check_needed_labels(self._table, job)
-                changes.append(await retry_change(self._table, job, retried(job, known, self._who)))
+                again = retried(job, known, self._who, is_held_back=job.state == QUEUED)
+                changes.append(await retry_change(self._table, job, again))
                 # Later jobs of this batch must see this dependency as retried.
                 known[job.id] = changes[-1].new
             except JobNotFound:

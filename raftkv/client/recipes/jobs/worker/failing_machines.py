@@ -4,7 +4,8 @@ A failed attempt alone says nothing about its machine, because the job itself ma
 only when the same job has then succeeded on another machine. Attempts that ran at the same time count as one failure,
 because one reboot ends all of them.
 
-That evidence can take hours. Until then, only jobs that have failed already avoid a machine (placement/avoidance.py).
+A machine with a counted failure is *suspect* (placement/avoidance.py). A success elsewhere can take hours, so `examine`
+counts the first failure sooner if the job's sweep runs well elsewhere.
 
 | key | is |
 |---|---|
@@ -17,18 +18,26 @@ The periods are wall-clock times from the histories of jobs. A wrong clock only 
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import json
+from bisect import bisect
 from contextlib import suppress
-from typing import Final, NamedTuple, Sequence
+from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.paging import pages, read
-from raftkv.client.recipes.jobs.model.job import NO_WORKER, RUNNING, SUCCEEDED, Job, lost_machines, machine_of
-from raftkv.client.recipes.jobs.placement.avoidance import Failures
-from raftkv.client.recipes.jobs.storage.keys import COUNTED_TABLE, FAILING_TABLE, MACHINE_FAILURE_TABLE, SET_ASIDE_TABLE
+from raftkv.client.recipes.base.paging import page, pages, read
+from raftkv.client.recipes.jobs.model.job import NO_WORKER, RUNNING, SUCCEEDED, Job, as_id, lost_machines, machine_of
+from raftkv.client.recipes.jobs.placement.avoidance import Failures, fails_repeatedly, is_evidence
+from raftkv.client.recipes.jobs.storage.keys import (
+    COUNTED_TABLE,
+    FAILING_TABLE,
+    MACHINE_FAILURE_TABLE,
+    RUNNING_TABLE,
+    SET_ASIDE_TABLE,
+)
 from raftkv.client.recipes.jobs.storage.table import JobTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Operation, Put
-from raftkv.errors import RaftKVError
+from raftkv.common.units import Revision
+from raftkv.errors import NoSpace, RaftKVError
 
 FAILURES_MAX: Final = 3
 """A machine is set aside after this many counted failures without a success."""
@@ -37,6 +46,9 @@ ASIDE_S: Final = 60.0
 ASIDE_S_MAX: Final = 3600.0
 PERIODS_MAX: Final = 16
 RACES_MAX: Final = 5
+RUNNING_LISTED: Final = 1_000
+RUNNING_COMPARED: Final = 64
+"""`examine` lists RUNNING_LISTED running jobs, and reads the documents of this many of them."""
 TIME_STEP_S: Final = 0.001
 """The resolution of the times in a history."""
 
@@ -57,6 +69,8 @@ class _Record(NamedTuple):
     failures: int
     counted: Sequence[Period]
     unchanged: Sequence[Compare]
+    revision: Revision
+    """The revision at which `failures` was written."""
 
 
 class FailureTable:
@@ -73,10 +87,12 @@ class FailureTable:
         ]
 
     async def read(self) -> Failures:
-        """Read which machines are set aside, and how many attempts in a row have failed on each."""
+        """Read which machines are set aside or suspect, and how many attempts in a row have failed on each."""
         aside, failing = await self._by_machine(SET_ASIDE_TABLE), await self._by_machine(FAILING_TABLE)
         in_a_row = {machine: entry.version for machine, entry in failing.items()}
-        return Failures({machine for machine, entry in aside.items() if is_aside_key(entry)}, in_a_row)
+        set_aside = {machine for machine, entry in aside.items() if is_aside_key(entry)}
+        counts = await self._by_machine(MACHINE_FAILURE_TABLE)
+        return Failures(set_aside, in_a_row, {machine for machine, entry in counts.items() if failures_in(entry)})
 
     async def _by_machine(self, part: bytes) -> dict[str, KeyValue]:
         prefix = self._table.prefix + part
@@ -92,12 +108,48 @@ class FailureTable:
                 with suppress(RaftKVError):  # the job has succeeded anyway, and the machine's next failure is counted
                     await self._count(machine, attempt)
 
-    async def _count(self, machine: str, attempt: Period) -> None:
+    async def examine(self, queued: Iterable[Job], failures: Failures) -> Revision:
+        """Make the machines suspect on which these jobs have failed, if running jobs are evidence against them.
+
+        Returns the revision of the last write, or 0 if no machine has become suspect.
+        """
+        written, running, suspects = 0, None, {*failures.suspects}
+        for job in queued:
+            for machine in sorted({*job.failed_on} - suspects):
+                attempts, in_a_row = _failed_attempts(job, machine), failures.in_a_row.get(machine, 0)
+                if not fails_repeatedly(in_a_row, len(attempts)):
+                    continue
+                running = await self._running_near(job) if running is None else running
+                last = attempts[-1]
+                if not any(is_evidence(other, job, last.end_s - last.begin_s) for other in running):
+                    continue
+                # A success on the machine and `reinstate` mark all earlier attempts as counted.
+                if (record := await self._read(machine)) is None:
+                    continue
+                new = [one for one in attempts if not any(map(one.overlaps, record.counted))]
+                if record.failures or fails_repeatedly(in_a_row, len(new)):
+                    with suppress(NoSpace):  # no job starts in a full cluster
+                        written = await self._count(machine, last, only_first=True) or written
+                    suspects.add(machine)
+        return written
+
+    async def _running_near(self, job: Job) -> list[Job]:
+        """Some running jobs. If there are many, those whose ids are next to this job's, as the ids of a sweep are."""
+        prefix = self._table.prefix + RUNNING_TABLE
+        (found,) = await read(self._table.kv, page(prefix, limit=RUNNING_LISTED, keys_only=True))
+        ids = [job_id for entry in found.kvs if (job_id := as_id(entry.key[len(prefix) :]))]
+        first = max(min(bisect(ids, job.id) - RUNNING_COMPARED // 2, len(ids) - RUNNING_COMPARED), 0)
+        return [one for one in await self._table.find_all(ids[first : first + RUNNING_COMPARED]) if one is not None]
+
+    async def _count(self, machine: str, attempt: Period, *, only_first: bool = False) -> Revision:
+        """Count a failed attempt. Returns the revision at which it is counted, or 0 if it does not count."""
         leases, (failures_key, aside_key, counted_key) = self._table.expiry_leases, self.keys_of(machine)
         for _ in range(RACES_MAX):
             record = await self._read(machine)
+            if record is not None and only_first and record.failures:
+                return record.revision
             if record is None or any(map(attempt.overlaps, record.counted)):
-                return
+                break
             failures, counted, puts = record.failures + 1, [*record.counted, attempt][-PERIODS_MAX:], []
             if failures >= FAILURES_MAX:
                 aside_s = min(ASIDE_S * 2.0 ** min(failures - FAILURES_MAX, 30), ASIDE_S_MAX)
@@ -107,8 +159,9 @@ class FailureTable:
                 counted = [_until_now()]
             lease = await leases.get(ASIDE_S_MAX)
             puts += [Put(failures_key, str(failures), lease=lease), Put(counted_key, _pack(counted), lease=lease)]
-            if (await self._table.kv.txn().if_(*record.unchanged).then(*puts).commit()).succeeded:
-                return
+            if (done := await self._table.kv.txn().if_(*record.unchanged).then(*puts).commit()).succeeded:
+                return done.revision
+        return 0
 
     async def reinstate(self, machine: str) -> None:
         """Forget the failures of a machine, including those whose jobs have not succeeded elsewhere yet."""
@@ -136,7 +189,7 @@ class FailureTable:
             return None
         revisions = [0 if entry is None else entry.mod_revision for entry in entries]
         unchanged = [ModRevision(key) == revision for key, revision in zip(keys, revisions, strict=True)]
-        return _Record(0 if count is None else failures_in(count), counted, unchanged)
+        return _Record(0 if count is None else failures_in(count), counted, unchanged, revisions[0])
 
 
 def failures_in(entry: KeyValue) -> int:
@@ -157,6 +210,19 @@ def _last_attempt(job: Job, machine: str) -> Period | None:
             # were.
             return Period(begin["when"], end["when"] + (TIME_STEP_S if end["who"] == NO_WORKER else 0))
     return None
+
+
+def _failed_attempts(job: Job, machine: str) -> list[Period]:
+    """The periods of the job's attempts that have failed on a machine, since the job was submitted or retried."""
+    periods: list[Period] = []
+    for begin, end in zip(job.history, job.history[1:], strict=False):
+        # An attempt that is given back ends with a lower number. Of several workers, the one that reports counts.
+        has_failed = begin["state"] == RUNNING and begin["attempt"] == end["attempt"]
+        if has_failed and machine_of(begin["who"] if job.workers == 1 else end["who"]) == machine:
+            periods.append(Period(begin["when"], end["when"]))
+        elif not end["attempt"]:
+            periods.clear()
+    return periods
 
 
 def _until_now() -> Period:

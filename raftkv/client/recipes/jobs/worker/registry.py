@@ -17,13 +17,14 @@ import json
 from contextlib import suppress
 from typing import Any, Collection, Final, Iterable, Mapping, NamedTuple, Sequence
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IDLE_TABLE, IdleWorker, is_idle_worker
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.paging import after, page, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.model.resources import checked_resources, has_all
-from raftkv.client.recipes.jobs.placement.avoidance import Failures, retries_of
+from raftkv.client.recipes.jobs.placement.avoidance import Failures, is_late, is_minute_over, queued_at, retries_of
 from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines, unpack_machine
 from raftkv.client.recipes.jobs.storage.keys import (
     CLAIM_TABLE,
@@ -109,6 +110,8 @@ class WorkerTable:
         self.failures = FailureTable(table)
         self._registered = 0
         """The lease with which this worker was registered."""
+        self._absent_since: dict[str, float | None] = {}
+        """Since when each worker was seen neither with a job nor asking for one. None if it was, when last seen."""
 
     def failures_key(self, worker: str) -> bytes:
         """The key that counts the failures of a worker's machine."""
@@ -317,8 +320,38 @@ class WorkerTable:
             if failing is None or failing.version < retries_of(job):
                 return set()
         able = [one for one in await self.list(with_drained=False) if has_all(one.resources, job.resources)]
-        avoided = avoided_among(able, job, await self.failures.read())
+        able, failures = await self.awaited(able, job, [own]), await self.failures.read()
+        avoided = avoided_among(able, job, failures)
+        if own not in avoided and is_late(job):  # look for evidence before the job comes back, if that would matter
+            as_suspect = avoided_among(able, job, failures._replace(suspects={*failures.suspects, own}))
+            if own in as_suspect and await self.failures.examine([job], failures):
+                avoided = avoided_among(able, job, await self.failures.read())
         return avoided if own in avoided else set()
+
+    async def awaited(self, able: Sequence[Worker], job: Job, kept: Collection[str]) -> Sequence[Worker]:
+        """Those of these workers that a queued job may wait for, and those on the machines `kept`.
+
+        A job that has failed does not wait for a worker that has stopped claiming, such as an object in a notebook. A
+        worker between two claims looks the same, so it is left out only after a minute.
+        """
+        if not is_late(job):
+            return able
+        registered, idle, coordinator, back = await self._read(
+            WORKER_TABLE, IDLE_TABLE, COORDINATOR_KEY, EXPECTED_TABLE
+        )
+        asking = {entry.lease for entry in (*idle, *coordinator) if is_idle_worker(self._table.prefix, entry)}
+        workers = self._by_lease(registered)
+        present = {one.name for lease, one in workers.items() if lease in asking}
+        present |= {about.name for _, about in filter(None, map(self._expected, back))}
+        present |= {one.name for one in (await read_machines(self._table.kv, self._table.prefix)).values()}
+        present |= {one.name for one in able if one.jobs or one.is_set_aside}  # one that is set aside polls
+        since = {one.name: self._absent_since[one.name] for one in workers.values() if one.name in self._absent_since}
+        for name in {one.name for one in able}:
+            before = since.get(name, queued_at(job))
+            since[name] = None if name in present else time() if before is None else before
+        self._absent_since = since
+        gone = {name for name, at in since.items() if at is not None and is_minute_over(at)}
+        return [one for one in able if one.machine in kept or one.name not in gone]
 
     async def leave_to_others(self, job: Job, worker: str, idle: IdleWorker) -> bool:
         """If a job avoids this worker's machine, wake workers on other machines for it, and return True."""
@@ -369,7 +402,7 @@ def avoided_among(able: Iterable[Worker], job: Job, failures: Failures) -> set[s
     """The machines that a job avoids, given the workers that could run it."""
     # A name counts once, because a worker that was started again may still be registered with its old lease.
     machines = [*{worker.name: worker.machine for worker in able}.values()]
-    return failures.avoided(machines, job.workers, job.failed_on, retries_of(job))
+    return failures.avoided(machines, job.workers, job.failed_on, retries_of(job), is_late(job))
 
 
 def _unpack(entry: KeyValue) -> _WorkerRecord | None:

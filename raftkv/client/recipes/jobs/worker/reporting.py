@@ -108,14 +108,10 @@ class Reporter:
                 raise
             if job.attempt > 1:
                 await self._workers.failures.on_success(job)
-            if self.starter.has_failures:
+            if self.starter.has_failures or self._has_failed:
                 with suppress(RaftKVError):  # the job has succeeded anyway, and the next success tries again
                     await self._workers.forget_failures(self.starter.worker)
-                    self.starter.has_failures = False
-            if self._has_failed:
-                with suppress(RaftKVError):
-                    await self.table.kv.delete(self.table.failing_key(machine_of(self.starter.worker)))
-                    self._has_failed = False
+                    self.starter.has_failures = self._has_failed = False
             return job
 
         return report

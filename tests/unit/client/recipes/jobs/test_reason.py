@@ -133,9 +133,11 @@ async def test_waiting_for_another_machine(cluster):
     await first.submit("x", job_id="a")
     await (await first.claim(0)).fail("no GPU")
     why = await first.explain("a")
-    assert why.endswith(" It does not go back to host-1, where it has failed.")
+    assert why.endswith(
+        " it does not go back to host-1, where it has failed. So far, 1 of 3 attempts failed on host-1."
+    )
     await second.close()
-    assert "host-1" not in await first.explain("a")
+    assert "go back" not in await first.explain("a")
 
 
 async def test_waiting_for_many_jobs(worker):

@@ -191,21 +191,20 @@ async def test_if_jobs_fail_on_all_machines_none_is_set_aside(worker):
     assert not any(each.is_set_aside for each in await workers[0].workers())
 
 
-@pytest.mark.slow
-async def test_a_job_waits_for_a_busy_machine_for_as_long_as_that_has_a_worker(worker, cluster):
+async def test_a_job_waits_for_a_busy_machine_for_a_minute(worker, cluster):
     first, busy = worker("first"), worker("busy")
     await busy.submit("x", job_id="long")
-    claim = await busy.claim(0)
+    await busy.claim(0)
     await first.submit("x", job_id="a")
     await (await first.claim(0)).fail("boom")
+    cluster.advance(55)
     with pytest.raises(NotAcquired):
-        await first.claim(90)
+        await first.claim(0)
     assert await first.explain("a") == (
-        "It is the next one, and the only available worker is busy. It does not go back to first, where it has failed."
+        "It is the next one, and the only available worker is busy. "
+        "For up to a minute it does not go back to first, where it has failed. So far, 1 of 3 attempts failed on first."
     )
-    await claim.complete()
-    await busy.close()
-    assert (await first.claim(0)).id == "a"
+    assert (await first.claim(10)).id == "a"
 
 
 async def test_many_broken_machines_fail_no_job_while_the_healthy_one_is_busy(worker):

@@ -1,0 +1,143 @@
+"""For how long a job stays away from a machine on which it has failed. tests/sim/fleet checks the placer."""
+
+from contextlib import suppress
+
+import pytest
+
+from raftkv import NewJob
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.queries.short_reasons import short_reasons
+from raftkv.errors import JobState, NotAcquired
+
+SWEEP = {"sweep": "lr"}
+
+
+@pytest.fixture
+def good(cluster):
+    return AsyncJobs(cluster.connect(), "jobs", worker="good:1", ttl=600)
+
+
+@pytest.fixture
+def idle(cluster):
+    return AsyncJobs(cluster.connect(), "jobs", worker="idle:1", ttl=600)
+
+
+async def fail_all(jobs, cluster):
+    """Fail each job that this worker gets now, let a minute pass, and return how many they were."""
+    count = 0
+    with suppress(NotAcquired):
+        while True:
+            claim = await jobs.claim(0)
+            cluster.advance(0.1)
+            await claim.fail("no such file")
+            count += 1
+    cluster.advance(61)
+    return count
+
+
+async def reason_in_lists(jobs, job_id):
+    return (await short_reasons(jobs._table, [await jobs.show(job_id)]))[job_id]
+
+
+async def sweep_beside_a_training(good, cluster, **options):
+    await good.submit("train --days 3")
+    await good.claim(0)
+    cluster.advance(100)
+    await good.submit_all([NewJob(f"evaluate {number}", job_id=f"j{number}", **options) for number in range(5)])
+
+
+async def long_sweep_with_a_broken_machine(good, broken, cluster):
+    await good.submit_all([NewJob(f"train {number}", job_id=f"j{number}", labels=SWEEP) for number in range(4)])
+    claim = await good.claim(0)
+    assert [await fail_all(broken, cluster) for _ in range(2)] == [3, 0]
+    return claim
+
+
+async def test_a_sweep_with_a_missing_file_finishes_once_the_file_is_there(good, idle, cluster):
+    await sweep_beside_a_training(good, cluster)
+    await (await idle.claim(0)).fail("no such file")
+    assert await reason_in_lists(good, "j0") == (
+        "1 of 3 attempts failed on idle; avoids idle for up to a minute and waits for its turn"
+    )
+    assert [await fail_all(idle, cluster) for _ in range(2)] == [4, 5]
+    assert await reason_in_lists(good, "j0") == "2 of 3 attempts failed on idle; waits for its turn"
+    assert (await good.explain("j0")).endswith(" is busy. So far, 2 of 3 attempts failed on idle.")
+    with pytest.raises(JobState):
+        await good.retry("j0")
+    for _ in range(5):
+        await (await idle.claim(0)).complete()
+
+
+async def test_max_failures_stops_a_sweep_with_a_missing_file(good, idle, cluster):
+    await sweep_beside_a_training(good, cluster, labels=SWEEP, max_failures=3)
+    assert [await fail_all(idle, cluster) for _ in range(3)] == [5, 5, 3]
+    assert len(await good.list(state="cancelled")) == 2
+
+
+@pytest.mark.parametrize(
+    ("payloads", "labels", "is_together"),
+    [(["bert", "gpt", "vit"], SWEEP, False), (["lr 0.1", "lr 3e-4", "lr 1"], {}, False), (["a", "b", "c"], {}, True)],
+)
+async def test_a_broken_machine_fails_no_sweep_of_long_jobs(good, idle, cluster, payloads, labels, is_together):
+    for payload in payloads:
+        await good.submit(payload, labels=labels, attempts=2)
+        cluster.advance(0.01 if is_together else 5)
+    claim = await good.claim(0)
+    assert await fail_all(idle, cluster) == 2
+    for _ in payloads[1:]:
+        for _ in range(3):
+            assert await fail_all(idle, cluster) == 0
+            cluster.advance(1500)  # a counted failure expires in this time
+        assert await fail_all(idle, cluster) == 0
+        await claim.complete()
+        with pytest.raises(NotAcquired):  # the good worker is only between two jobs
+            await idle.claim(0)
+        claim = await good.claim(0)
+
+
+@pytest.mark.parametrize("end", ["success", "reinstate", "retry", "retry of the sweep"])
+async def test_what_ends_the_avoidance_of_a_suspect_machine(good, idle, cluster, end):
+    await long_sweep_with_a_broken_machine(good, idle, cluster)
+    assert await good.explain("j1") == (
+        "It is the next one, and the only available worker is busy. It avoids idle, where jobs fail that run well "
+        "elsewhere, until a success there or `reinstate`. So far, 1 of 3 attempts failed on idle."
+    )
+    assert await reason_in_lists(good, "j1") == "1 of 3 attempts failed on idle; avoids idle and waits for its turn"
+    if end == "success":
+        await good.submit("new")
+        await (await idle.claim(0)).complete()
+    elif end == "reinstate":
+        await good.reinstate("idle")
+    elif end == "retry":
+        assert (await good.retry("j1")).attempt == 0
+    else:
+        assert await good.change_all("retry", labels=SWEEP) == ["j1", "j2", "j3"]
+    assert (await idle.claim(0)).id == "j1"
+
+
+async def test_a_worker_that_has_stopped_claiming_holds_up_no_retry(good, idle, cluster):
+    await (await long_sweep_with_a_broken_machine(good, idle, cluster)).complete()
+    assert await fail_all(idle, cluster) == 0
+    assert "avoids" not in await good.explain("j1")
+    assert (await idle.claim(0)).id == "j1"
+
+
+async def test_the_failures_of_workers_that_exit_after_each_job_are_evidence(good, cluster):
+    await good.submit_all(["train 1", "train 2"])
+    await good.claim(0)
+    counts = []
+    for process in range(3):
+        async with AsyncJobs(cluster.connect(), "jobs", worker=f"broken:{process}") as broken:
+            counts.append(await fail_all(broken, cluster))
+    assert counts == [1, 1, 0]
+
+
+async def test_a_sweep_that_fails_late_on_every_machine_is_no_evidence(good, idle, cluster):
+    await good.submit_all([f"train {number}" for number in range(3)])
+    await good.claim(0)
+    claims = [await idle.claim(0) for _ in range(2)]
+    cluster.advance(300)
+    for claim in claims:
+        await claim.fail("no such file")
+    cluster.advance(61)
+    assert (await idle.claim(0)).id == claims[0].id
