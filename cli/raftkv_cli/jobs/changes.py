@@ -101,13 +101,16 @@ def change_chosen(call: Call, action: bulk.Action) -> int:
 
 
 def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
-    """Changes only the caller's jobs of a sweep that has jobs of others. Raises Failed if the caller has none."""
+    """Changes a sweep. If it has several submitters, changes only the caller's jobs, and raises Failed without any."""
     given, me, name = filters(call), own_name(call), call.text("--sweep")
     people = {submitted_by(job) for job in jobs.scan(labels=given["labels"])} - {""}
     others, for_all = ", ".join(sorted(people - {me})), f"--label sweep={name} in place of --sweep takes all its jobs"
-    # An operator may retry or unblock the sweep of one other user, because that loses no work.
-    if not others or (len(people) == 1 and action in ("retry", "unblock")):
-        return jobs.change_all(action, **given)
+    if len(people) <= 1:
+        changed = jobs.change_all(action, **given)
+        if changed and others and action in ("cancel", "remove"):
+            undo = f"; {run_again(call, '--sweep', name)}" if action == "cancel" else ""
+            write_message("job", f"sweep {name!r} was submitted by {others}{undo}")
+        return changed
     if me not in people:
         raise Failed(f"sweep {name!r} has jobs of {others}, and none of yours: nothing was changed; {for_all}")
     write_message("job", f"sweep {name!r} also has jobs of {others}, which stay as they are; {for_all}")
@@ -134,7 +137,7 @@ def pause(call: Call) -> None:
 def change_action(summary: str, description: str, *examples: tuple[str, str]) -> Action:
     chosen = (
         "In place of ids, options choose all jobs to which this applies; their ids are printed, and the exit code is 3 "
-        "if there is none. With --sweep, the jobs of other people are not cancelled or removed."
+        "if there is none. If several people have submitted to a sweep, --sweep chooses only your own jobs."
     )
     ids = ID._replace(help="ids of the jobs", required=False, repeats=True)
     return Action(change, summary, (ids,), (QUEUE, *FILTERS, WORKER), f"{description} {chosen}", examples)
@@ -144,7 +147,7 @@ CANCEL = change_action(
     "cancel jobs that wait or run",
     "A running command is ended.",
     ("raftkv job cancel run-8 run-9", "two jobs"),
-    ("raftkv job cancel --sweep lr", "all your jobs of the sweep"),
+    ("raftkv job cancel --sweep lr", "all jobs of the sweep that wait or run"),
 )
 RETRY = change_action(
     "queue jobs again that have ended without success",

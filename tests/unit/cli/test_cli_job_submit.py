@@ -133,12 +133,19 @@ def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, 
     assert states() == {"speech": "cancelled", "vision": "cancelled"}
 
 
-def test_the_sweep_of_a_colleague_is_not_ended_by_its_name_but_can_be_retried(as_user, cluster):
+def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, cluster):
     as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
     assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr
     assert "it is a job of ann" in as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n").stderr
-    steps = [("bob", "cancel"), ("ann", "cancel"), ("bob", "remove"), ("bob", "retry")]
-    assert [as_user(who, action, "--sweep", "lr").code for who, action in steps] == [1, 0, 1, 0]
+    whose = "raftkv job: sweep 'lr' was submitted by ann"
+    for who, action, states, message in [
+        ("bob", "cancel", ["cancelled"], f"{whose}; `raftkv job retry --sweep lr` runs those without success again\n"),
+        ("bob", "retry", ["queued"], ""),
+        ("ann", "cancel", ["cancelled"], ""),
+        ("bob", "remove", [], f"{whose}\n"),
+    ]:
+        code, _, said = as_user(who, action, "--sweep", "lr")
+        assert (code, said, [job.state for job in cluster.kv.jobs("jobs").list()]) == (0, message, states)
 
 
 def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
