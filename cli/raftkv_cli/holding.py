@@ -10,6 +10,7 @@ from raftkv.errors import LockLost, NotHeld, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.breaking import BREAK
 from raftkv_cli.call import Call
+from raftkv_cli.cluster_variables import cluster_variables
 from raftkv_cli.output import named_bytes, write_message
 from raftkv_cli.spec import Failed, OneOf, Option, positive_seconds
 from raftkv_cli.stop_signals import StopSignals
@@ -92,16 +93,6 @@ def run_command(
         is_work=is_work,
         on_stop=on_stop,
     )
-
-
-def cluster_variables(call: Call) -> dict[str, str]:
-    """The variables that lead COMMAND to the cluster that the options name. The login is not passed on."""
-    given = {name: call.text(name) for name in ("--endpoints", "--cluster-name") if name in call.options}
-    # The paths are absolute, because COMMAND may change its directory.
-    given |= {name: os.path.abspath(call.text(name)) for name in ("--cacert", "--cert", "--key") if call.text(name)}
-    if call.flag("--insecure-skip-tls-verify"):
-        given["--insecure-skip-tls-verify"] = "true"
-    return {"RAFTKV_" + name[2:].upper().replace("-", "_"): value for name, value in given.items()}
 
 
 def say_given_back(call: Call, what: str, outcome: Outcome) -> None:

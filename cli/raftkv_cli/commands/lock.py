@@ -109,6 +109,8 @@ VERB = Verb(
         "Acquires the lock NAME, runs COMMAND, releases the lock and returns COMMAND's exit code. Exit code 4: "
         "not acquired within --wait. Exit code 1: the lock was lost, and COMMAND was terminated. "
         "COMMAND gets RAFTKV_LOCK_NAME, RAFTKV_LOCK_KEY and RAFTKV_LOCK_TOKEN (the fencing token) in its environment. "
+        "It also gets --endpoints, --cluster-name and the TLS options as their variables, unless these are already set "
+        "or name another cluster. "
         "Without COMMAND it prints the token and holds the lock until Ctrl-C."
     ),
     run=run,
