@@ -275,6 +275,15 @@ def test_the_max_run_of_a_pool_fails_a_job_that_exits_with_0(site, kv):
 
 
 @pytest.mark.long
+def test_a_job_has_the_grace_of_its_worker_in_a_pool_without_notice(site, kv):
+    kv.pool("sudden").create({"gpu": 2}, max_run=3)
+    site.worker("--pool", "sudden", "--grace", "60")
+    line = "trap 'sleep 1; echo saved; exit' TERM; sleep 600 & wait"
+    job = site.ended(site.submit(line, resources={"gpu": 1}, attempts=1))
+    assert (job.state, job.logs[0]["last_lines"]) == ("failed", "saved")
+
+
+@pytest.mark.long
 def test_a_second_worker_is_refused_and_an_idle_one_ends(site):
     site.worker()
     site.ended(site.submit("true"))

@@ -221,11 +221,11 @@ class Attempt:
     async def _interrupt(self, orders: asyncio.StreamWriter) -> None:
         """Tells the supervisor to stop when the job is interrupted.
 
-        If the interruption gives notice, the job has that long to exit. Without notice, or once the claim is lost, it
-        has the worker's grace period.
+        If the interruption gives notice, the job has that long to exit. Without notice, or once the claim or the grant
+        is lost, it has the worker's grace period.
         """
         self._interruption = interruption = await self._started.interrupted()
-        if not interruption.is_lost and interruption.seconds is not None:
+        if interruption.seconds:
             orders.write(b"stop %f\n" % interruption.seconds)
             await self._claim.lost.wait()
         orders.write(b"stop %f\n" % self._setup.grace_seconds)

@@ -1,18 +1,56 @@
 """Chooses which processes of a job get SIGTERM, and when.
 
-A program that handles SIGTERM gets it alone, and its descendants only when it has ended. It may need them while it
-saves, as a training script needs the workers of its DataLoader. Or it passes the signal on, as torchrun does. A shell
-does neither, so its children get the signal at once.
+A program that handles SIGTERM gets it before its descendants. It may need them while it saves, as a training script
+needs the workers of its DataLoader: those get the signal last. Or it is a launcher, whose child saves. A launcher may
+pass the signal on, as torchrun does, or only wait, and a second SIGTERM could interrupt the child's checkpoint. So the
+child is suspended for a moment, in which the launcher's signal and the supervisor's merge into one pending signal.
+A shell is no such program: its children get the signal when it does.
 """
 
 import os
 import signal
+import time
 from contextlib import suppress
-from typing import Final, Iterable
+from enum import Enum, auto
+from typing import Final, NamedTuple, Sequence
 
-from raftkv_cli.supervision.supervisor import NEVER, Process, Supervisor, read_processes, send_each
+from raftkv_cli.supervision.supervisor import (
+    NEVER,
+    POLL_SECONDS,
+    SUSPEND_SECONDS,
+    Process,
+    Supervisor,
+    lease_clock,
+    marks_of,
+    reaction_seconds,
+    read_processes,
+    runs_under_timeout,
+    send_each,
+)
 
 SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
+WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"/torch_shm_manager\0")
+"""Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
+
+
+class Turn(Enum):
+    """When a process gets SIGTERM at the latest. It also gets it when its parent ends, or gets it without a handler."""
+
+    SOON = auto()
+    """When its handler has had time to pass the signal on. The process is suspended until then."""
+    HALFWAY = auto()
+    """After half of the grace period, because it is not known whether the process or its handler needs the time."""
+    LAST = auto()
+    """Shortly before SIGKILL."""
+
+
+class Waiting(NamedTuple):
+    """A process that has not got SIGTERM yet, as it was when the job was told to stop."""
+
+    process: Process
+    handler: int
+    """The pid of the nearest ancestor that handles SIGTERM and is no shell, or 0."""
+    turn: Turn
 
 
 class JobSupervisor(Supervisor):
@@ -20,37 +58,131 @@ class JobSupervisor(Supervisor):
 
     def __init__(self, group: int, *, is_adopting: bool) -> None:
         super().__init__(group, is_adopting=is_adopting)
-        self._handling: set[int] = set()
-        """The processes that have got SIGTERM and handle it."""
-        self._spared: dict[int, int] = {}
-        """The start time of each process that has not got SIGTERM yet, by its pid."""
+        self._waiting: dict[int, Waiting] = {}
+        """By pid, parents before their children."""
+        self._terminated_at: dict[int, float] = {}
+        """When each process got SIGTERM, by pid. The turns of a handler's descendants count from this time."""
 
     def terminate(self) -> None:
-        if found := self.find():
-            self._terminate(found)
-        else:  # there is no /proc
+        if not (found := self.find()):  # there is no /proc
             super().terminate()
+            return
+        self._waiting = plan(found)
+        # Nothing may stay suspended for the sake of a handler whose own turn is late, or whose parent signals it.
+        for handler in {each.handler for each in self._waiting.values()} - {0}:
+            if self._waiting[handler].turn is not Turn.SOON:
+                self._terminated_at[handler] = lease_clock()
+        send_each([each.pid for each in found], signal.SIGCONT)
+        suspend([pid for pid, each in self._waiting.items() if each.turn is Turn.SOON])
+        self._release([each.process for each in self._waiting.values() if not each.handler])
 
     def kill_if_due(self, latest: float = NEVER) -> None:
-        """Also sends SIGTERM to the processes whose parent has ended since the last call."""
-        self._terminate(each for each in read_processes(self._spared) if each.started_ticks == self._spared[each.pid])
+        """Also sends SIGTERM to the processes whose turn has come."""
+        grace, now = self.grace_seconds(latest), lease_clock()
+        delays = {Turn.SOON: reaction_seconds(grace), Turn.HALFWAY: grace / 2, Turn.LAST: NEVER}
+        due: dict[int, Process] = {}
+        for each in self._still_waiting():
+            before, handler, turn = self._waiting[each.pid]
+            has_parent_got_it = each.parent in due or each.parent in self._terminated_at
+            if (
+                each.parent != before.parent
+                or (has_parent_got_it and each.parent != handler)
+                or now >= self._terminated_at.get(handler, NEVER) + delays[turn]
+                or (turn is Turn.SOON and has_pending_sigterm(each.pid))
+            ):
+                due[each.pid] = each
+        self._release([*due.values()])
         super().kill_if_due(latest)
 
-    def _terminate(self, processes: Iterable[Process]) -> None:
-        """Sends SIGTERM to those that are not spared. Parents must come before their children."""
-        spared, chosen = dict[int, int](), []
+    def warn_of_kill(self) -> None:
+        self._release(self._still_waiting())
+        super().warn_of_kill()
+
+    def _still_waiting(self) -> list[Process]:
+        found = read_processes(self._waiting)
+        return [each for each in found if each.identity == self._waiting[each.pid].process.identity]
+
+    def _release(self, processes: Sequence[Process]) -> None:
+        self.terminate_each(processes)
         for each in processes:
-            if each.parent in self._handling or each.parent in spared:
-                spared[each.pid] = each.started_ticks
-            else:
-                chosen.append(each.pid)
-                if each.caught_signals >> (signal.SIGTERM - 1) & 1 and not is_shell(each.pid):
-                    self._handling.add(each.pid)
-        self._spared = spared
-        send_each(chosen, signal.SIGTERM)
+            del self._waiting[each.pid]
+            self._terminated_at[each.pid] = lease_clock()
+
+
+def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
+    """Decides the turn of each process, before any has reacted to a signal. Parents must come before their children."""
+    commands = {each.pid: read_file(each.pid, "cmdline") for each in processes}
+    awaited = {awaited_child(each.pid) for each in processes}
+    spawned = {pid for pid, command in commands.items() if any(part in command for part in WORKER_COMMANDS)}
+    forks = {each.pid for each in processes if commands[each.pid] == commands.get(each.parent)}
+    copies = spawned | {pid for pid in forks if not is_shell(pid)}
+    # A parent that does nothing but wait for such a process is a launcher: its work is done in its children.
+    launchers = {each.parent for each in processes if each.pid in copies & awaited}
+    handlers = {each.pid for each in processes if each.handles_sigterm and not is_shell(each.pid)}
+    workers: set[int] = set()
+    planned: dict[int, Waiting] = {}
+    for each in processes:
+        above = planned[each.parent].handler if each.parent in planned else 0
+        handler = each.parent if each.parent in handlers else above
+        is_worker = each.parent in workers or (each.pid in copies and each.parent not in launchers)
+        if handler and is_worker and not (each.pid in spawned and is_spawned_rank(each, handler)):
+            workers.add(each.pid)
+        # timeout(1) and a nested `raftkv lock` pass the signal on to the whole process group of their command.
+        if not handler or each.pid in workers or runs_under_timeout(each.pid) or is_held_below(each.pid, handler):
+            turn = Turn.LAST
+        elif each.handles_sigterm:
+            # The kernel sends SIGHUP to a group with a suspended process when the group becomes orphaned. That cannot
+            # happen to the first group of a session.
+            turn = Turn.SOON if each.group == each.session else Turn.HALFWAY
+        else:
+            turn = Turn.HALFWAY if each.pid in awaited else Turn.LAST
+        planned[each.pid] = Waiting(each, handler, turn)
+    return planned
+
+
+def suspend(pids: Sequence[int]) -> None:
+    """Suspends processes, and waits for that, because a SIGTERM would overtake a SIGSTOP that is still pending."""
+    send_each(pids, signal.SIGSTOP)
+    ends_at = time.monotonic() + SUSPEND_SECONDS
+    while any(each.state not in b"TtZX" for each in read_processes(pids)) and time.monotonic() < ends_at:
+        time.sleep(POLL_SECONDS)
+
+
+def has_pending_sigterm(pid: int) -> bool:
+    pending = read_file(pid, "status").partition(b"\nShdPnd:")[2].split()
+    return bool(pending and int(pending[0], 16) >> (signal.SIGTERM - 1) & 1)
+
+
+def awaited_child(pid: int) -> int:
+    """Returns the pid for which the process is blocked in waitpid(2), or 0. The kernel may refuse to tell."""
+    call = read_file(pid, "syscall").split()  # its number, and then its arguments
+    return int(call[1], 16) if len(call) > 1 and read_file(pid, "wchan") == b"do_wait" else 0
+
+
+def is_spawned_rank(process: Process, handler: int) -> bool:
+    """Whether a process of multiprocessing has a handler of its own, and its launcher waits in poll(2).
+
+    That is how torch.multiprocessing.spawn waits, and `join` with a fork server. A script also waits like that for its
+    DataLoader, whose workers handle SIGTERM only to exit. But torch gives those a handler for SIGBUS too.
+    """
+    is_loader = process.caught_signals >> (signal.SIGBUS - 1) & 1
+    is_polling = read_file(handler, "wchan").startswith((b"poll_schedule", b"do_poll", b"do_sys_poll"))
+    return process.handles_sigterm and is_polling and not is_loader
+
+
+def is_held_below(pid: int, ancestor: int) -> bool:
+    """Whether the process belongs to the COMMAND of a verb such as `raftkv lock`, and the ancestor does not."""
+    return len(marks_of(pid)) > len(marks_of(ancestor)) > 0
 
 
 def is_shell(pid: int) -> bool:
     with suppress(OSError):  # it has ended, or belongs to another user
         return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") in SHELLS
     return False
+
+
+def read_file(pid: int, name: str) -> bytes:
+    """Returns a file of the process in /proc, or nothing if it has ended or belongs to another user."""
+    with suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
+        return file.read()
+    return b""

@@ -27,7 +27,15 @@ from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 from raftkv_cli.stop_signals import STOPPING, should_count
 from raftkv_cli.supervision.leftovers import WAIT, Leftovers, Rules, Sent
-from raftkv_cli.supervision.supervisor import DONE, MARK_VARIABLE, WATCHDOG_PATH, Supervisor, with_mark
+from raftkv_cli.supervision.supervisor import (
+    DONE,
+    MARK_VARIABLE,
+    WATCHDOG_PATH,
+    Supervisor,
+    lease_clock,
+    reaction_seconds,
+    with_mark,
+)
 from raftkv_cli.supervision.terminal import Terminal, is_piped
 from raftkv_cli.supervision.time_limit import TimeLimit
 
@@ -157,7 +165,13 @@ def enforce_time_limit(limit: TimeLimit, supervisor: Supervisor, ended: threadin
     if not ended.is_set() and not lost.is_set():
         limit.announced = Sent.now(signal.SIGTERM)
         supervisor.send_to_group(signal.SIGTERM)
-        if not ended.wait(limit.seconds_left()):
+        seconds = limit.seconds_left()
+        last_seconds = reaction_seconds(seconds)
+        if ended.wait(seconds - last_seconds):
+            return
+        kill_at = lease_clock() + last_seconds
+        supervisor.warn_of_kill()
+        if not ended.wait(kill_at - lease_clock()):
             limit.was_exceeded = True
             supervisor.end(0.0)
 

@@ -19,7 +19,6 @@ from raftkv_cli.supervision.supervisor import (
     all_pids,
     lease_clock,
     runs_under_timeout,
-    send_each,
 )
 
 KEEP, END, WAIT = "keep", "end", "wait"
@@ -132,11 +131,9 @@ class Leftovers:
         unsignalled = [each for each in found if sent.is_after_start_of(each) and each.pid not in self._signalled]
         orphans = [each for each in unsignalled if each.parent not in pids and self._was_missed(each, sent.number)]
         groups = {each.group for each in orphans} - {self._supervisor.group}
-        chosen = [each.pid for each in unsignalled if each in orphans or each.group in groups]
-        self._signalled.update(chosen)
-        targets = [pid for pid in chosen if not runs_under_timeout(pid)]
-        send_each(targets, signal.SIGTERM)
-        send_each(targets, signal.SIGCONT)
+        chosen = [each for each in unsignalled if each in orphans or each.group in groups]
+        self._signalled.update(each.pid for each in chosen)
+        self._supervisor.terminate_each([each for each in chosen if not runs_under_timeout(each.pid)])
 
     def _was_missed(self, process: Process, number: int) -> bool:
         # A process that a script starts with & ignores SIGINT, and one that it starts with nohup ignores SIGHUP.

@@ -39,6 +39,24 @@ class Process(NamedTuple):
     """One bit for each signal."""
     state: bytes
     caught_signals: int = 0
+    session: int = 0
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        """Tells this process from a later one with the same pid."""
+        return self.pid, self.started_ticks
+
+    @property
+    def handles_sigterm(self) -> bool:
+        return bool(self.caught_signals >> (signal.SIGTERM - 1) & 1)
+
+
+def reaction_seconds(grace_seconds: float) -> float:
+    """The time that a process has to react to SIGTERM, short of saving its work: a tenth of the grace period.
+
+    It is between 0.5 and 2 seconds, but at most half of the grace period.
+    """
+    return min(max(0.5, grace_seconds / 10), 2.0, grace_seconds / 2)
 
 
 class Supervisor:
@@ -58,6 +76,9 @@ class Supervisor:
         self._is_adopting = is_adopting
         self._kill_times = [NEVER]
         """The earliest of these counts. Several threads can append to a list without a lock."""
+        self._grace_began_at = NEVER
+        self._terminated: set[tuple[int, int]] = set()
+        """The identities of the processes that are known to have got SIGTERM."""
         self.is_stopping = False
         self.killed_at = NEVER
         """When SIGKILL was first sent, as a time of `lease_clock`."""
@@ -67,22 +88,45 @@ class Supervisor:
         if not self.is_stopping:  # a second SIGTERM could interrupt the writing of a checkpoint
             self.is_stopping = True
             self.terminate()
-            self.send(signal.SIGCONT)
         self.kill_after(grace_seconds)
 
     def terminate(self) -> None:
-        """Sends SIGTERM to all processes."""
+        """Sends SIGTERM to all processes, and resumes those that are suspended."""
         self.send(signal.SIGTERM)
+        self.send(signal.SIGCONT)
+
+    def terminate_each(self, processes: Sequence[Process]) -> None:
+        """Sends SIGTERM to these processes, and resumes them."""
+        self._terminated.update(each.identity for each in processes)
+        for number in (signal.SIGTERM, signal.SIGCONT):
+            send_each([each.pid for each in processes], number)
+
+    def warn_of_kill(self) -> None:
+        """Sends SIGTERM to the processes that handle it and have not got it, because SIGKILL is about to follow.
+
+        They have left the process group, or were started after the signal. A process without a handler could not act on
+        SIGTERM, and would only lose the rest of its time.
+        """
+        handling = (each for each in self.find() if each.handles_sigterm)
+        self.terminate_each([each for each in handling if each.identity not in self._terminated])
 
     def kill_after(self, seconds: float) -> None:
         """Schedules SIGKILL, unless it is due earlier. `kill_if_due` sends it."""
-        self._kill_times.append(lease_clock() + seconds)
+        self._grace_began_at = min(self._grace_began_at, now := lease_clock())
+        self._kill_times.append(now + seconds)
+
+    def grace_seconds(self, latest: float = NEVER) -> float:
+        """The length of the whole grace period, if SIGKILL comes when it is scheduled, or at the time `latest`."""
+        return max(0.0, min(latest, *self._kill_times) - min(self._grace_began_at, lease_clock()))
 
     def kill_if_due(self, latest: float = NEVER) -> None:
         """Sends SIGKILL if it is due, or at the time `latest`. Call it repeatedly, because processes can fork."""
-        if (now := lease_clock()) >= min(latest, *self._kill_times):
+        now, kill_at = lease_clock(), min(latest, *self._kill_times)
+        if now >= kill_at:
             self.killed_at = min(self.killed_at, now)
             self.send(signal.SIGKILL)
+        elif now >= kill_at - reaction_seconds(self.grace_seconds(latest)):
+            self.warn_of_kill()
 
     def remaining(self) -> Iterator[list[int]]:
         """Yields the pids that are still running every POLL_SECONDS, and sends SIGKILL when due, until none is left.
@@ -138,6 +182,8 @@ class Supervisor:
         existing = all_pids() if number == signal.SIGTERM else []
         self.send_to_group(number)
         found = self.find(existing)
+        if number == signal.SIGTERM:
+            self._terminated.update(each.identity for each in found)
         # Parents get it before their children. Otherwise a script could see its child exit and run its next line.
         others = [each.pid for each in found if not self._is_in_group(each)]
         send_each([pid for pid in others if not (number == signal.SIGTERM and runs_under_timeout(pid))], number)
@@ -146,6 +192,8 @@ class Supervisor:
     def send_to_group(self, number: int) -> bool:
         """Sends a signal to the process group alone. Returns whether a process got it."""
         if self.group:
+            if number == signal.SIGTERM:
+                self._terminated.update(each.identity for each in read_processes(all_pids()) if self._is_in_group(each))
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.group, number)
                 return True
@@ -190,8 +238,9 @@ def read_process(pid: int) -> Process:
     """Raises OSError if the process has ended, or there is no /proc."""
     with open(f"/proc/{pid}/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
-    # Counted from the state, these fields are starttime, ppid, pgrp, sigignore and sigcatch.
-    return Process(int(fields[19]), pid, int(fields[1]), int(fields[2]), int(fields[30]), fields[0], int(fields[31]))
+    # The fields are counted from the state.
+    parent, group, session, started, ignored, caught = (int(fields[index]) for index in (1, 2, 3, 19, 30, 31))
+    return Process(started, pid, parent, group, ignored, fields[0], caught, session)
 
 
 def read_processes(pids: Iterable[int]) -> Iterator[Process]:
@@ -201,12 +250,16 @@ def read_processes(pids: Iterable[int]) -> Iterator[Process]:
 
 
 def has_mark(pid: int, mark: str) -> bool:
-    """Whether the process has the mark. Under nested `raftkv lock` commands it has several, separated by colons."""
+    return mark != "" and mark.encode() in marks_of(pid)
+
+
+def marks_of(pid: int) -> list[bytes]:
+    """Returns the marks of a process. Under nested `raftkv lock` commands it has several."""
     with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:  # it has ended, or belongs to another user
         for variable in file.read().split(b"\0"):
             if variable.startswith(MARK_VARIABLE.encode() + b"="):
-                return mark != "" and mark.encode() in variable.partition(b"=")[2].split(b":")
-    return False
+                return variable.partition(b"=")[2].split(b":")
+    return []
 
 
 def with_mark(mark: str) -> str:
