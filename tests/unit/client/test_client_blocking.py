@@ -239,3 +239,12 @@ def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(cluster, firs
 def test_connections_max_is_at_least_one():
     with pytest.raises(ConfigError, match="connections_max"):
         raftkv.Client(connections_max=0)
+
+
+def test_a_free_lock_takes_two_requests_with_its_release(cluster, first):
+    with raftkv.Client(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
+        for _ in range(3):
+            before = len(first.requests)
+            with kv.lock("x", ttl=60):
+                pass
+        assert len(first.requests) - before == 2

@@ -1,5 +1,6 @@
 """Spans of both clients, and that a program without them pays nothing."""
 
+import gc
 import subprocess
 import sys
 
@@ -10,8 +11,6 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import raftkv
 from raftkv.integrations.opentelemetry import CALLS, WAITS, RaftKVInstrumentor
-from tests.unit.client.test_short_way import CALLS as SHORT_CALLS
-from tests.unit.client.test_short_way import way_of
 
 
 @pytest.fixture
@@ -62,19 +61,30 @@ def test_the_watch_of_a_claim_has_no_spans(spans, cluster):
     assert "raftkv wait_for" not in {span.name for span in spans()}
 
 
+def functions_of_a_put(kv):
+    called = []
+    gc.disable()  # a collection would run the finalizers of what earlier tests have left
+    sys.setprofile(lambda frame, event, _: event == "call" and called.append(frame.f_code))
+    try:
+        kv.put("k", "v")
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return called
+
+
 def test_off_it_costs_nothing(cluster):
     """The program has the same functions as before, and no import."""
     classes = [*(cls for pair in CALLS for cls in pair), *(cls for cls, _ in WAITS), raftkv.AsyncJobClaim]
     before = [dict(vars(cls)) for cls in classes]
-    with raftkv.Client(cluster.endpoints) as kv:
-        put = SHORT_CALLS["put"][0]
-        put(kv)
-        put(kv)
-        way = way_of(lambda: put(kv))
+    with raftkv.Client(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
+        kv.put("k", "v")
+        kv.put("k", "v")
+        plain = functions_of_a_put(kv)
         RaftKVInstrumentor().instrument()
-        assert len(way_of(lambda: put(kv))) > len(way)
+        assert len(functions_of_a_put(kv)) > len(plain)
         RaftKVInstrumentor().uninstrument()
-        assert way_of(lambda: put(kv)) == way
+        assert functions_of_a_put(kv) == plain
     assert [dict(vars(cls)) for cls in classes] == before
     program = "import raftkv, sys; raftkv.Client('127.0.0.1:1').lock('x'); assert 'opentelemetry' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
