@@ -2,7 +2,6 @@
 
 import socket
 import threading
-import time
 
 import pytest
 
@@ -16,7 +15,8 @@ TIMEOUT_SECONDS = 10.0
 class Server:
     """Answers every connection with the same bytes, in pieces of one byte when `slowly`."""
 
-    def __init__(self, answer: bytes, *, slowly: bool = False) -> None:
+    def __init__(self, answer: bytes, *, slowly: bool = False, before_answer=lambda: None) -> None:
+        self._before_answer = before_answer
         self._answer = answer
         self._slowly = slowly
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -33,6 +33,7 @@ class Server:
                 if not request:
                     return
                 self.requests.append(request)
+                self._before_answer()
                 step = 1 if self._slowly else len(self._answer) or 1
                 for start in range(0, len(self._answer), step):
                     connection.sendall(self._answer[start : start + step])
@@ -78,18 +79,20 @@ def test_a_silent_server_times_out():
     assert (reply.status, reply.text) == (0, "no answer within 0.05 s")
 
 
-@pytest.mark.slow
-def test_endpoints_are_probed_at_the_same_time(cli):
-    """Ten silent endpoints with a timeout of half a second each: one after another they would take five seconds."""
-    hanging = [socket.create_server(("127.0.0.1", 0)) for _ in range(10)]
-    endpoints = ",".join(f"127.0.0.1:{server.getsockname()[1]}" for server in hanging)
-    began = time.monotonic()
-    result = cli("health", "--endpoints", endpoints, "--timeout", "0.5")
-    assert time.monotonic() - began < 4
-    assert result.code == 4
-    assert len(result.stdout.splitlines()) == 10
-    for server in hanging:
-        server.close()
+def test_endpoints_are_probed_at_the_same_time(cli, servers):
+    """No server answers before all of them have been asked."""
+    all_asked = threading.Barrier(10, timeout=60)
+    servers += [Server(b"HTTP/1.1 200 OK\r\n\r\nok", before_answer=all_asked.wait) for _ in range(10)]
+    endpoints = ",".join(server.endpoint for server in servers)
+    result = cli("health", "--endpoints", endpoints, "--timeout", str(TIMEOUT_SECONDS))
+    assert result.code == 0
+    assert result.stdout.count(b" healthy (") == 10
+
+
+def test_health_has_a_line_for_a_silent_endpoint(cli):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        result = cli("health", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}", "--timeout", "0.05")
+    assert (result.code, len(result.stdout.splitlines())) == (4, 1)
 
 
 def test_health(cli, servers):

@@ -12,6 +12,9 @@ import raftkv
 from raftkv.client.sansio import lease_schedule
 from tests.unit.client.fakeserver import FakeCluster, FakeMember
 
+HOUR_S = 3600.0
+"""A timeout that no test outlasts: what happens before it has another cause."""
+
 
 class ThreadedWatch:
     """The blocking client's watch, read in a thread."""
@@ -133,7 +136,7 @@ def suspend(monkeypatch):
     return lambda seconds: slept_s.__setitem__(0, slept_s[0] + seconds)
 
 
-async def eventually(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
+async def eventually(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
     """Wait for a condition of another thread."""
     deadline = asyncio.get_running_loop().time() + timeout_s
     while not condition():

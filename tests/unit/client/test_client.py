@@ -13,7 +13,7 @@ from raftkv.client.sansio.session import WINDOW
 from raftkv.errors import ClientClosed, DeadlineExceeded
 from raftkv.wire.commands import PUT
 from raftkv.wire.protocol import ACK
-from tests.unit.client.conftest import eventually
+from tests.unit.client.conftest import HOUR_S, eventually
 
 
 @pytest.fixture
@@ -130,35 +130,35 @@ async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
 
 
 async def test_deadlines_of_single_calls(connected, cluster):
-    kv = await connected(timeout=30.0)
+    kv = await connected(timeout=HOUR_S, attempt_timeout=HOUR_S)
     started_at = monotonic()
     cluster.set_mode("hang")
     with pytest.raises(DeadlineExceeded, match=r"within 0\.1 s"):
-        await kv.get("k", timeout=0.1)
-    assert 0.09 < monotonic() - started_at < 2.0
+        await asyncio.wait_for(kv.get("k", timeout=0.1), 60)
+    assert monotonic() - started_at > 0.09
 
 
 async def test_a_member_that_hangs_between_answers_is_left(connected, cluster, first):
-    kv = await connected(timeout=20.0, attempt_timeout=0.4)
+    kv = await connected(timeout=HOUR_S, attempt_timeout=0.4)
     first.script.extend(["serve"] * 50)
     first.mode = "hang"  # the first fifty answers come after all hundred requests were sent
-    started_at = monotonic()
     cluster.leader = first
     writes = asyncio.gather(*(kv.increment("n") for _ in range(100)))
     await eventually(lambda: len(cluster.store.applied) == 51)
     cluster.leader = cluster.members[1]
-    assert sorted(await writes) == list(range(1, 101))
-    assert monotonic() - started_at < 5.0, "answers to others are no sign of life for ever"
+    # If the answers to others were a sign of life for ever, the writes would stay for half of their timeout.
+    assert sorted(await asyncio.wait_for(writes, 60)) == list(range(1, 101))
 
 
 async def test_an_expired_connection_closes_after_its_last_answer(connected, first):
-    kv = await connected(connection_lifetime=0.2)
+    kv = await connected(connection_lifetime=0.2, timeout=HOUR_S, attempt_timeout=HOUR_S)
     first.script.append("slow")
     held = asyncio.create_task(kv.get("k"))
     await eventually(lambda: len(first.held) == 1)
+    seen = first.connections_seen
     await asyncio.sleep(0.25)
     assert await kv.get("k") == b"v"
-    assert first.connections_seen == 2, "a new connection for new calls"
+    assert first.connections_seen == seen + 1, "a new connection for new calls"
     assert len(first.connections) == 2, "the old one waits for its answer"
     first.release()
     assert await held == b"v"

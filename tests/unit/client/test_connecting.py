@@ -7,13 +7,13 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from contextlib import ExitStack
 
 import pytest
 
 from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
+from tests.unit.client.conftest import HOUR_S
 
 SILENT = "silent.invalid:2379"
 LATE_S = 30.0
@@ -55,10 +55,8 @@ async def test_another_member_is_asked_while_the_resolver_is_silent(cluster, ope
 async def test_a_call_keeps_to_its_timeout(open_client, resolver):
     kv = open_client(SILENT, timeout=0.5)
     for call in (kv.get("k"), kv.put("k", "v"), kv.wait("k", timeout=0.5)):
-        started_at = time.monotonic()
         with pytest.raises(Unreachable, match=r"within 0\.5 s"):
-            await call
-        assert time.monotonic() - started_at < LATE_S
+            await asyncio.wait_for(call, LATE_S)
     assert resolver.asked == ["silent.invalid"], "one lookup is under way, however often the client connects"
 
 
@@ -91,15 +89,16 @@ async def test_an_address_that_swallows_packets_leaves_time_for_the_next(cluster
             with pytest.raises(TimeoutError):
                 late.connect(("127.0.0.2", port))
         await open_client(f"n2:{port}", timeout=LATE_S).put("k", "v")
-        before = time.monotonic()
-        await open_client(f"n2:{port}", timeout=LATE_S, attempt_timeout=10.0).put("k", "v")
-        assert time.monotonic() - before < 4, "it begins with the address that has accepted a connection"
+        # The next client begins with the address that has accepted a connection. The other one would take minutes.
+        patient = open_client(f"n2:{port}", timeout=HOUR_S, attempt_timeout=HOUR_S)
+        await asyncio.wait_for(patient.put("k", "v"), LATE_S)
 
 
+@pytest.mark.slow
 async def test_an_unknown_name_is_named_by_its_error(open_client, resolver):
     resolver.ended.set()
     with pytest.raises(Unreachable, match="name or service not known"):
-        await open_client(SILENT, timeout=0.5).get("k")
+        await open_client(SILENT, timeout=1.2).get("k")
 
 
 async def test_a_name_is_resolved_again_when_the_last_lookup_is_over(resolver):

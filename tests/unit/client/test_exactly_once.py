@@ -52,15 +52,17 @@ async def test_a_read_is_repeated_in_both_modes(cluster, open_client):
 
 
 async def test_a_deadline_in_the_middle_of_a_write_is_uncertain(cluster, open_client):
-    for member in cluster.members:
-        member.script.extend(["hang"] * 20)
     for session in (True, False):
-        kv = open_client(cluster.endpoints, timeout=0.4, session=session)
+        writer, reader = (open_client(cluster.endpoints, timeout=60.0, session=session) for _ in range(2))
+        cluster.set_mode("serve")
+        for kv in (writer, reader):
+            await kv.put("k", "v")  # so that the short timeouts need no time for connecting
+        cluster.set_mode("hang")
         with pytest.raises(DeadlineExceeded, match="may have happened") as raised:
-            await kv.put("k", "v")
+            await writer.put("k", "v", timeout=0.4)
         assert raised.value.may_have_happened is True
         with pytest.raises(DeadlineExceeded) as raised:
-            await kv.get("k")
+            await reader.get("k", timeout=0.4)
         assert raised.value.may_have_happened is False
 
 

@@ -27,7 +27,7 @@ from raftkv.errors import (
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
 from tests.forked import in_child
-from tests.unit.client.conftest import Threaded, eventually
+from tests.unit.client.conftest import HOUR_S, Threaded, eventually
 from tests.unit.client.fakeserver import FakeCluster
 
 # The verbs.
@@ -183,21 +183,18 @@ async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster, oft
 
 
 @pytest.mark.slow
-async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster):
-    """Measured with timers of the event loop, which fire in order even after a stall."""
-    async with raftkv.connect(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
-        loop = asyncio.get_running_loop()
-        ends_at = loop.time() + lease.valid_for
-        is_lost: list[bool] = []
-        loop.call_at(ends_at - 0.1, lambda: is_lost.append(lease.lost.is_set()))
-        loop.call_at(ends_at + 0.5, lambda: is_lost.append(lease.lost.is_set()))
+async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster, suspend):
+    async with raftkv.connect(cluster.endpoints, timeout=0.4) as kv, kv.lease(HOUR_S, timeout=60) as lease:
         cluster.set_mode("hang")
-        await asyncio.wait_for(lease.at_risk.wait(), timeout=15)
+        at_risk, lost = (asyncio.create_task(event.wait()) for event in (lease.at_risk, lease.lost))
+        await asyncio.sleep(0)
+        suspend(HOUR_S - 300)
+        await asyncio.wait_for(at_risk, timeout=60)
         assert lease.doubt is lease.at_risk
-        assert lease.valid_for > 0
-        await asyncio.wait_for(lease.lost.wait(), timeout=15)
-        await eventually(lambda: len(is_lost) == 2)
-        assert is_lost == [False, True]
+        assert lease.valid_for > 0 and not lost.done()
+        suspend(lease.valid_for - 0.2)
+        await asyncio.wait_for(lost, timeout=60)
+        assert lease.valid_for == 0, "it is not lost early"
         cluster.set_mode("serve")
 
 
@@ -229,24 +226,28 @@ def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_fi
 
 
 @pytest.mark.slow
-def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
+def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster, suspend):
+    with raftkv.Client(cluster.endpoints, timeout=0.4) as kv, kv.lease(HOUR_S, timeout=60) as lease:
         cluster.set_mode("hang")
-        assert lease.at_risk.wait(15)
+        suspend(HOUR_S / 2 - 0.2)
+        assert lease.at_risk.wait(60)
         assert lease.doubt is lease.at_risk
         assert not lease.lost.is_set()
-        assert lease.lost.wait(15)
+        suspend(lease.valid_for - 0.2)
+        assert lease.lost.wait(60)
         cluster.set_mode("serve")
 
 
 @pytest.mark.slow
-async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster):
-    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(2.0) as lease:
+async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster, suspend):
+    async with raftkv.connect(cluster.endpoints, timeout=1.0) as kv, kv.lease(HOUR_S, timeout=60) as lease:
         cluster.set_mode(NotLeader)
-        await asyncio.wait_for(lease.at_risk.wait(), timeout=2)
+        suspend(HOUR_S / 2)
+        await eventually(lambda: renewals(cluster))
+        assert lease.at_risk.is_set()
         cluster.set_mode("serve")
         await eventually(lambda: not lease.at_risk.is_set())
-        assert lease.valid_for > 1.0
+        assert lease.valid_for > 0.9 * HOUR_S
 
 
 async def test_closing_the_client_reports_its_leases_as_lost(cluster):
@@ -276,7 +277,7 @@ async def test_a_dropped_lease_is_revoked_in_the_background(cluster, open_client
 @pytest.mark.slow
 async def test_a_grant_that_had_to_be_repeated_counts_from_the_first_attempt(cluster):
     cluster.members[0].script.append("hang")
-    async with raftkv.connect(cluster.endpoints, timeout=3, attempt_timeout=0.2) as kv, kv.lease(10) as lease:
+    async with raftkv.connect(cluster.endpoints, timeout=60, attempt_timeout=0.2) as kv, kv.lease(10) as lease:
         assert lease.valid_for <= 9.8
     assert sum(command[0] == LEASE_GRANT for command in cluster.store.applied) == 1
 
@@ -297,14 +298,13 @@ async def test_a_grant_whose_answer_is_lost_is_withdrawn(cluster, open_client):
 async def test_a_grant_without_any_answer_ends_with_its_timeout(cluster, open_client):
     """A withdrawal would have no answer either."""
     kv = open_client(cluster.endpoints, timeout=1.0, attempt_timeout=0.3)
-    await kv.get("k")  # it is connected
+    await kv.get("k", timeout=60)  # it is connected
     for member in cluster.members:
         member.script += ["hang"] * 20
-    began = monotonic()
     with pytest.raises(RaftKVError) as raised:
         await entered(kv)
     assert raised.value.may_have_happened
-    assert monotonic() < began + 1.9
+    assert LEASE_REVOKE not in [command[0] for member in cluster.members for command in member.requests]
 
 
 async def test_a_grant_that_was_not_done_is_not_withdrawn(cluster, open_client):

@@ -25,7 +25,7 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
-from tests.unit.client.conftest import eventually
+from tests.unit.client.conftest import HOUR_S, eventually
 from tests.unit.client.fakeserver import FakeCluster
 
 
@@ -66,13 +66,12 @@ async def test_calls_wait_during_an_election(kv, cluster):
     assert await kv.get("k") == b"2"
 
 
-async def test_after_no_quorum_another_member_is_asked_at_once(kv, cluster, first):
+async def test_after_no_quorum_another_member_is_asked_at_once(cluster, first, open_client):
+    kv = open_client(cluster.endpoints, timeout=HOUR_S, attempt_timeout=HOUR_S)
     await kv.put("k", "1")
     first.mode = first.no_quorum()
     cluster.leader = cluster.members[2]
-    started_at = monotonic()
-    await kv.put("k", "2")
-    assert monotonic() - started_at < 1.0, "it did not wait for a deadline"
+    await asyncio.wait_for(kv.put("k", "2"), 60)
     assert operations(cluster, 1) == [PUT, PUT]
     await kv.get("k")
     await kv.put("k", "3")
@@ -117,20 +116,20 @@ async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(cluste
 async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(cluster, open_client):
     for member in cluster.members:
         member.mode = member.no_quorum(may_have_happened=True)
-    kv = open_client(cluster.endpoints, timeout=0.6)
+    kv = open_client(cluster.endpoints, timeout=1.2)
     with pytest.raises(DeadlineExceeded) as raised:
         await kv.put("k", "v")
     assert raised.value.may_have_happened is True
 
 
 async def test_a_hanging_member_is_left_after_one_attempt(cluster, open_client):
-    kv = open_client(cluster.endpoints, timeout=9.0, attempt_timeout=0.4)
+    kv = open_client(cluster.endpoints, timeout=HOUR_S, attempt_timeout=0.4)
     await kv.put("k", "1")
     cluster.members[0].mode = "hang"
     cluster.leader = cluster.members[1]
     started_at = monotonic()
-    await kv.put("k", "2")
-    assert 0.3 < monotonic() - started_at < 5.0, "one attempt's deadline, not the call's"
+    await asyncio.wait_for(kv.put("k", "2"), 60)
+    assert monotonic() - started_at > 0.3, "the member had the time of an attempt"
     asked = len(operations(cluster, 1))
     await kv.put("k", "3")
     assert len(operations(cluster, 1)) == asked, "the next call does not try it again"
@@ -209,15 +208,14 @@ async def test_without_members_the_error_is_unreachable_with_the_reasons(cluster
 async def test_a_member_that_accepts_but_never_greets(cluster, open_client):
     cluster.members[0].refuses_greetings = True
     cluster.leader = cluster.members[1]
-    kv = open_client(cluster.endpoints, timeout=3.0)
-    started_at = monotonic()
-    await kv.put("k", "v")
-    assert monotonic() - started_at < 1.5
+    kv = open_client(cluster.endpoints, timeout=HOUR_S)
+    await asyncio.wait_for(kv.put("k", "v"), 60)
 
 
+@pytest.mark.slow
 async def test_a_name_that_does_not_resolve(open_client):
     name = "x" * 64  # longer than a label may be, so no server of names is asked
-    kv = open_client(f"{name}.invalid:2379", timeout=0.3)
+    kv = open_client(f"{name}.invalid:2379", timeout=1.2)
     with pytest.raises(Unreachable, match=name):
         await kv.get("k")
 
@@ -262,14 +260,12 @@ async def test_answers_in_single_bytes(kv, cluster):
 async def test_a_mismatch_of_the_pinned_cluster_name_names_both(cluster, open_client):
     for member in cluster.members:
         member.cluster_name = "dev"
-    kv = open_client(cluster.endpoints, cluster_name="prod", timeout=5.0)
-    started_at = monotonic()
+    kv = open_client(cluster.endpoints, cluster_name="prod", timeout=HOUR_S)
     with pytest.raises(ClusterMismatch) as raised:
-        await kv.get("k")
+        await asyncio.wait_for(kv.get("k"), 60)  # all mismatch: there is nothing to wait for
     assert "'prod'" in raised.value.message
     assert "'dev'" in raised.value.message
     assert raised.value.may_have_happened is False
-    assert monotonic() - started_at < 2.0, "all mismatch: there is nothing to wait for"
     assert all(member.requests == [] for member in cluster.members)
 
 

@@ -202,7 +202,7 @@ async def test_server_name_and_verify(forge, serve, open_client, options):
 
 async def test_without_tls_to_a_tls_port(serve, open_client):
     front = serve()
-    error = await complaint(open_client(front.endpoint, timeout=0.5))
+    error = await complaint(open_client(front.endpoint, **PATIENT))
     assert "https://" in error, error
 
 

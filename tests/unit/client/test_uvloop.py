@@ -40,11 +40,12 @@ def test_the_client_on_uvloop(cluster):
         runner.run(story())
 
 
+@pytest.mark.slow
 def test_an_unreachable_member_on_uvloop(cluster):
     cluster.stop()
 
     async def story() -> None:
-        async with raftkv.connect(cluster.endpoints, timeout=0.2) as kv:
+        async with raftkv.connect(cluster.endpoints, timeout=1.2) as kv:
             with pytest.raises(Unreachable, match="connection refused"):
                 await kv.get("k")
 

@@ -4,7 +4,6 @@ and thousands of operations in seconds.
 
 import itertools
 import random
-import time
 from collections import Counter
 from typing import Any, Callable, Sequence
 
@@ -184,11 +183,11 @@ def test_stale_reads_are_caught(model, seed):
     assert check_linearizable(history, model).word == INVALID
 
 
-def test_thousands_of_operations_take_seconds():
+def test_the_search_does_not_explode_on_thousands_of_operations():
     history = recorded(REGISTER, random.Random(1), count=20_000, processes=12, keys=40, open_share=0.03)
-    began_s = time.process_time()
-    assert check_linearizable(history, REGISTER).word == VALID
-    assert time.process_time() - began_s < 30, "a search that explodes, whatever the machine"
+    # A key has about 500 operations, and needs about as many configurations.
+    verdict = check_linearizable(history, REGISTER, configurations_max=5000, seconds_max=3600)
+    assert verdict.word == VALID
 
 
 def test_a_search_over_its_limit_is_unknown():

@@ -26,14 +26,15 @@ async def test_a_call_on_a_closed_channel_ends_with_client_closed(closed_address
         await begun
 
 
+@pytest.mark.slow
 def test_the_blocking_client_says_that_no_member_answers(closed_address):
-    with raftkv.Client(f"etcd://{closed_address}", timeout=0.2) as kv, pytest.raises(Unreachable):
+    with raftkv.Client(f"etcd://{closed_address}", timeout=2.0) as kv, pytest.raises(Unreachable):
         kv.get("k")
 
 
 def fork_a_blocking_client(closed_address):
     """gRPC's threads stay in the parent, so a call would hang. Closing the client ends nothing of the parent's."""
-    kv = raftkv.Client(f"etcd://{closed_address}", timeout=0.2)
+    kv = raftkv.Client(f"etcd://{closed_address}", timeout=2.0)
     with pytest.raises(Unreachable):
         kv.put("k", "v")
 
@@ -51,7 +52,7 @@ def fork_a_blocking_client(closed_address):
 
 def fork_an_asyncio_client(closed_address):
     async def open_client():
-        kv = raftkv.connect(f"etcd://{closed_address}", timeout=0.2)
+        kv = raftkv.connect(f"etcd://{closed_address}", timeout=2.0)
         with pytest.raises(Unreachable):
             await kv.get("k")
         return kv

@@ -24,6 +24,7 @@ from raftkv.errors import (
 )
 from raftkv.server.api.status import HealthCheckStats, MemberStatus
 from raftkv.server.protocols.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
+from raftkv.server.protocols.http import server as http_server
 from raftkv.server.protocols.http.server import PATHS, build_http_server
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.server.transport.tls import TlsContexts
@@ -687,7 +688,16 @@ def test_ended_connections_are_not_kept(run: Run) -> None:
     run(scenario())
 
 
-def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Run) -> None:
+@pytest.fixture
+def patient_stop(monkeypatch):
+    """A member that stops waits an hour for the next request, until the returned function restores the real time."""
+    real_s = http_server.NEXT_REQUEST_S
+    monkeypatch.setattr(http_server, "NEXT_REQUEST_S", 3600.0)
+    monkeypatch.setattr(http_server, "FINISH_S_MAX", 3600.0)
+    return lambda: monkeypatch.setattr(http_server, "NEXT_REQUEST_S", real_s)
+
+
+def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Run, patient_stop) -> None:
     async def scenario() -> None:
         async with opened() as rig:
             kept = await rig.connect(request("/livez", headers=""))
@@ -716,6 +726,7 @@ def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Ru
             await asyncio.sleep(0.05)
             recent[1].write(request("/livez", headers=""))
             assert parts(await read_to_end(recent[0]))[:1] == (200,), "what its client sends meanwhile is not lost"
+            patient_stop()
             assert await read_to_end(idle[0]) == b""
             await finishing
             for _, one in (kept, idle, recent, native):
@@ -724,6 +735,7 @@ def test_a_member_that_stops_accepts_nothing_new_and_answers_what_it_has(run: Ru
     run(scenario())
 
 
+@pytest.mark.usefixtures("patient_stop")
 @pytest.mark.parametrize("sent_before", [0, len("GET /livez")], ids=["nothing", "half a head"])
 @pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "in the backlog"])
 def test_a_member_that_stops_waits_for_the_first_request_of_a_new_connection(run, is_accepted, sent_before):
@@ -745,6 +757,7 @@ def test_a_member_that_stops_waits_for_the_first_request_of_a_new_connection(run
     run(scenario())
 
 
+@pytest.mark.usefixtures("patient_stop")
 def test_a_member_that_stops_waits_for_a_tls_handshake(run, tmp_path):
     contexts = TlsContexts(Authority(tmp_path).files("localhost"))
 
@@ -794,7 +807,10 @@ def test_a_member_that_stops_reads_the_body_of_a_request_whose_handler_has_not_s
     run(scenario())
 
 
-def test_close_ends_every_connection(run: Run) -> None:
+def test_close_ends_every_connection(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No connection has a request or output, so nothing waits for the deadline of closing."""
+    monkeypatch.setattr("raftkv.server.protocols.client_port.CLOSE_DEADLINE_S", 3600.0)
+
     async def scenario() -> None:
         rig = PortRig()
         host, _, port = (await rig.port.start("127.0.0.1:0")).rpartition(":")
@@ -806,9 +822,7 @@ def test_close_ends_every_connection(run: Run) -> None:
         silent = await rig.connect()
         half = await rig.connect(b"GET / HT")
         await until(lambda: rig.port.connections_open == 4)
-        started = asyncio.get_running_loop().time()
         await rig.port.close()
-        assert asyncio.get_running_loop().time() - started < 1
         for reader, writer in (native, idle_http, silent, half):
             assert await read_to_end(reader) == b""
             writer.close()

@@ -1,7 +1,5 @@
 """The limits on what is in progress hold for every kind of request, however it is grouped and wherever it waits."""
 
-import time
-
 import pytest
 
 from raftkv.common.limits import Limits
@@ -10,6 +8,7 @@ from raftkv.server.raft.effects import ReadReady
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import PUBLISH_MEMBER
 from raftkv.wire.protocol import KEEP_ALIVE
+from tests.unit.line_count import lines_of
 from tests.unit.server.replica.fakes import Bench
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group, put_group
 
@@ -119,13 +118,19 @@ def test_keep_alives_get_through_when_clients_read_too_much_and_the_other_way_ro
         assert sink.ends == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["write_queue", "proposed_writes", "pending_reads", "lessor", "forwarding"])
-def test_late_requests_end_in_linear_time(kind: str) -> None:
-    """A loop over one list that looks each group up in another would take seconds for these."""
-    sink, count = ResponseRecorder(), 40_000
+def lines_to_expire(kind: str, count: int) -> int:
+    class CountedGroup(Group):
+        """A search in a list executes a line for each group that it passes."""
+
+        __hash__ = Group.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            return self is other
+
+    sink = ResponseRecorder()
     groups = [
-        Group(sink, [0], [[KEEP_ALIVE, [1]]], size_bytes=1, deadline_ms=10 + number % 2) for number in range(count)
+        CountedGroup(sink, [0], [[KEEP_ALIVE, [1]]], size_bytes=1, deadline_ms=10 + number % 2)
+        for number in range(count)
     ]
     queue = getattr(Bench(Limits(pending_writes_max=count)).service, f"_{kind}")
     add = {
@@ -137,9 +142,15 @@ def test_late_requests_end_in_linear_time(kind: str) -> None:
     }[kind]
     for group in groups:
         add(group)
-    began_s = time.thread_time()
-    queue.expire(10)
+    lines = lines_of(queue.expire, 10)
     assert sink.ends == count // 2
-    queue.expire(11)
+    lines += lines_of(queue.expire, 11)
     assert sink.ends == count
-    assert time.thread_time() - began_s < 2
+    return lines
+
+
+@pytest.mark.plain_build
+@pytest.mark.parametrize("kind", ["write_queue", "proposed_writes", "pending_reads", "lessor", "forwarding"])
+def test_late_requests_end_in_linear_time(kind: str) -> None:
+    """A loop over one list that looks each group up in another would do a hundred times the work."""
+    assert lines_to_expire(kind, 1000) < 15 * lines_to_expire(kind, 100)
