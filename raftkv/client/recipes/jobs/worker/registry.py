@@ -320,12 +320,12 @@ class WorkerTable:
             if failing is None or failing.version < retries_of(job):
                 return set()
         able = [one for one in await self.list(with_drained=False) if has_all(one.resources, job.resources)]
-        able, failures = await self.awaited(able, job, [own]), await self.failures.read()
-        avoided = avoided_among(able, job, failures)
+        awaited, failures = await self.awaited(able, job, [own]), await self.failures.read()
+        avoided = avoided_among(awaited, job, failures)
         if own not in avoided and is_late(job):  # look for evidence before the job comes back, if that would matter
-            as_suspect = avoided_among(able, job, failures._replace(suspects={*failures.suspects, own}))
+            as_suspect = avoided_among(awaited, job, failures._replace(suspects={*failures.suspects, own}))
             if own in as_suspect and await self.failures.examine([job], failures):
-                avoided = avoided_among(able, job, await self.failures.read())
+                avoided = avoided_among(awaited, job, await self.failures.read())
         return avoided if own in avoided else set()
 
     async def awaited(self, able: Sequence[Worker], job: Job, kept: Collection[str]) -> Sequence[Worker]:
