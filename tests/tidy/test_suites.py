@@ -65,6 +65,12 @@ def test_a_test_that_no_suite_would_find_is_refused(run_pytest):
     assert done.returncode != 0 and "test_lost do not fit the suite timed" in done.stderr
 
 
+@pytest.mark.slow
+def test_a_timed_test_is_long_so_that_no_target_of_ci_runs_it(run_pytest):
+    files = {"integration/test_e.py": "@pytest.mark.timed\ndef test_pause(): pass\n"}
+    assert run_pytest("-m", "timed and long", "tests/integration/test_e.py", files=files)[1] == ["test_pause"]
+
+
 def test_each_folder_of_tests_has_a_suite():
     assert {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")} == set(SUITES_OF_FOLDER)
 
