@@ -49,12 +49,7 @@ class Workers(NamedTuple):
 
 async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     """Explain why a job is not running, or return "" if it runs or has succeeded. `prefix` is that of its queue."""
-    why = await _reason(JobTable(kv, prefix), job)
-    return f"{why} So far, {failed_attempts(job)}." if job.state == QUEUED and job.attempt else why
-
-
-async def _reason(table: JobTable, job: Job) -> str:
-    kv, prefix = table.kv, table.prefix
+    table = JobTable(kv, prefix)
     if job.state == QUEUED:
         if await kv.get_kv(table.paused_key) is not None:
             return "The queue is paused."
@@ -62,8 +57,9 @@ async def _reason(table: JobTable, job: Job) -> str:
             return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
         others = WorkerTable(table, {})
         drains, failures = await read_drained(table), await others.failures.read()
+        so_far = f" So far, {failed_attempts(job)}." if job.attempt else ""
         if why := await why_not_placed(table, job, drains, failures):
-            return why
+            return why + so_far
         listed = await others.list()
         able = [worker for worker in listed if has_all(worker.resources, job.resources)]
         if job.resources and not able:
@@ -90,7 +86,7 @@ async def _reason(table: JobTable, job: Job) -> str:
         is_one_left_out = drained or silent or (avoided and job.attempt) or any(one.machine in avoided for one in idle)
         why = _why_queued(job, before.count, workers, "available " if is_one_left_out else "")
         absent = {"Drained": drained, "Not answering": silent}
-        why += failures.explain(job, avoided)
+        why += failures.explain(job, avoided) + so_far
         return why + "".join(f" {state}: {listed_machines(names)}." for state, names in absent.items() if names)
     if job.follows_cron:
         return await why_waiting(table, job)

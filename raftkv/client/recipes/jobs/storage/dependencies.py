@@ -1,9 +1,8 @@
 """Which jobs a job has to wait for when it is submitted or retried. table.py notifies the job when they end."""
 
-from dataclasses import replace
 from typing import Container, Iterable, Mapping, Sequence
 
-from raftkv.client.recipes.jobs.model.job import CANCELLED, ENDED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model.job import ENDED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.model.label_entries import is_label_entry
 from raftkv.client.recipes.jobs.storage import label_waits
 from raftkv.client.recipes.jobs.storage.table import JobTable
@@ -60,7 +59,7 @@ def retried(job: Job, known: Mapping[str, Job], who: str, *, is_held_back: bool 
     Raises JobState, or JobNotFound if a dependency that the job was still waiting for has been removed.
     """
     if is_held_back:
-        return replace(job, state=CANCELLED).retried(who)
+        return job.cancelled(who, "it starts anew").retried(who)
     if job.cron:  # only its runs wait for dependencies, not the job itself
         return job.retried(who)
     job.retried(who)  # called only to raise JobState first, before any JobNotFound
