@@ -9,6 +9,7 @@ A test belongs to the suite of its folder, unless one of these markers says othe
 `long` is independent of the suite, except that no long test is quick. pyproject.toml describes each suite.
 """
 
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -38,6 +39,9 @@ MARKER_OF_FOLDER = {
     "unit/server/replica": "interpreter",
     "unit/wire": "interpreter",
 }
+
+# These files have few tests and take long. xdist would start them last, and its other workers would then be idle.
+FIRST_FILES = ("test_recipes_faults.py", "test_short_mix.py", "test_chaos.py", "test_celery.py")
 
 # One more than there are cores on a small machine: some tests wait more than they compute.
 QUICK_WORKERS = 3
@@ -116,6 +120,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("long")
     if marker := marker_of(item.path):
         item.add_marker(marker)
+
+
+@pytest.hookimpl(trylast=True)  # after -m has deselected tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """In the suite `processes`, FIRST_FILES begin. The others follow as in xdist, those with the most tests first."""
+    if config.option.markexpr.startswith("processes"):
+        counts = Counter(item.path for item in items)
+        items.sort(key=lambda item: (item.path.name not in FIRST_FILES, -counts[item.path], item.path))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # so that this line follows pytest's own summary

@@ -36,7 +36,7 @@ test-simulator: $(DEV) ## the simulator's fixed seeds, slow properties, and rand
 	$(PYTEST) -m "simulations and not long"
 
 test-processes: $(DEV) test-packages promtool ## real members under faults, earlier releases, and PyTorch
-	$(PYTEST) $(PROCESSES) -m "processes and not long"
+	$(PYTEST) $(PROCESSES) --no-loadscope-reorder -m "processes and not long"
 	@$(MAKE) --jobs --output-sync test-old-data test-short-torch
 test-old-data:
 	$(PYTEST) -m old_data
