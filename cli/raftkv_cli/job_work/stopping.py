@@ -33,7 +33,7 @@ WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"/torch_shm_manager\0")
 """Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
 
 
-class Turn(Enum):
+class Timing(Enum):
     """When a process gets SIGTERM at the latest. It also gets it when its parent ends, or gets it without a handler."""
 
     SOON = auto()
@@ -50,7 +50,7 @@ class Waiting(NamedTuple):
     process: Process
     handler: int
     """The pid of the nearest ancestor that handles SIGTERM and is no shell, or 0."""
-    turn: Turn
+    timing: Timing
 
 
 class JobSupervisor(Supervisor):
@@ -61,34 +61,34 @@ class JobSupervisor(Supervisor):
         self._waiting: dict[int, Waiting] = {}
         """By pid, parents before their children."""
         self._terminated_at: dict[int, float] = {}
-        """When each process got SIGTERM, by pid. The turns of a handler's descendants count from this time."""
+        """When each process got SIGTERM, by pid. The delays of a handler's descendants count from this time."""
 
     def terminate(self) -> None:
         if not (found := self.find()):  # there is no /proc
             super().terminate()
             return
         self._waiting = plan(found)
-        # Nothing may stay suspended for the sake of a handler whose own turn is late, or whose parent signals it.
+        # Nothing may stay suspended for a handler that gets the signal late, or from its parent.
         for handler in {each.handler for each in self._waiting.values()} - {0}:
-            if self._waiting[handler].turn is not Turn.SOON:
+            if self._waiting[handler].timing is not Timing.SOON:
                 self._terminated_at[handler] = lease_clock()
         send_each([each.pid for each in found], signal.SIGCONT)
-        suspend([pid for pid, each in self._waiting.items() if each.turn is Turn.SOON])
+        suspend([pid for pid, each in self._waiting.items() if each.timing is Timing.SOON])
         self._release([each.process for each in self._waiting.values() if not each.handler])
 
     def kill_if_due(self, latest: float = NEVER) -> None:
-        """Also sends SIGTERM to the processes whose turn has come."""
+        """Also sends SIGTERM to the processes that are due."""
         grace, now = self.grace_seconds(latest), lease_clock()
-        delays = {Turn.SOON: reaction_seconds(grace), Turn.HALFWAY: grace / 2, Turn.LAST: NEVER}
+        delays = {Timing.SOON: reaction_seconds(grace), Timing.HALFWAY: grace / 2, Timing.LAST: NEVER}
         due: dict[int, Process] = {}
         for each in self._still_waiting():
-            before, handler, turn = self._waiting[each.pid]
+            before, handler, timing = self._waiting[each.pid]
             has_parent_got_it = each.parent in due or each.parent in self._terminated_at
             if (
                 each.parent != before.parent
                 or (has_parent_got_it and each.parent != handler)
-                or now >= self._terminated_at.get(handler, NEVER) + delays[turn]
-                or (turn is Turn.SOON and has_pending_sigterm(each.pid))
+                or now >= self._terminated_at.get(handler, NEVER) + delays[timing]
+                or (timing is Timing.SOON and has_pending_sigterm(each.pid))
             ):
                 due[each.pid] = each
         self._release([*due.values()])
@@ -110,7 +110,7 @@ class JobSupervisor(Supervisor):
 
 
 def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
-    """Decides the turn of each process, before any has reacted to a signal. Parents must come before their children."""
+    """Decides when each process gets SIGTERM, before any has reacted. Parents must come before their children."""
     commands = {each.pid: read_file(each.pid, "cmdline") for each in processes}
     awaited = {awaited_child(each.pid) for each in processes}
     spawned = {pid for pid, command in commands.items() if any(part in command for part in WORKER_COMMANDS)}
@@ -129,14 +129,14 @@ def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
             workers.add(each.pid)
         # timeout(1) and a nested `raftkv lock` pass the signal on to the whole process group of their command.
         if not handler or each.pid in workers or runs_under_timeout(each.pid) or is_held_below(each.pid, handler):
-            turn = Turn.LAST
+            timing = Timing.LAST
         elif each.handles_sigterm:
             # The kernel sends SIGHUP to a group with a suspended process when the group becomes orphaned. That cannot
             # happen to the first group of a session.
-            turn = Turn.SOON if each.group == each.session else Turn.HALFWAY
+            timing = Timing.SOON if each.group == each.session else Timing.HALFWAY
         else:
-            turn = Turn.HALFWAY if each.pid in awaited else Turn.LAST
-        planned[each.pid] = Waiting(each, handler, turn)
+            timing = Timing.HALFWAY if each.pid in awaited else Timing.LAST
+        planned[each.pid] = Waiting(each, handler, timing)
     return planned
 
 
