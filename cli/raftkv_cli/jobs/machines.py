@@ -197,7 +197,7 @@ DRAIN = Action(
 )
 REINSTATE = Action(
     reinstate,
-    "give jobs again to a machine that is drained, set aside or avoided after failures",
+    "give jobs again to a drained, set-aside or avoided machine",
     (Argument("WORKER", "name of the machine, or of one of its workers"),),
     (QUEUES,),
     examples=(("raftkv job reinstate gpu-7", "in all its queues"),),
