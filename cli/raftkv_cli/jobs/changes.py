@@ -120,7 +120,7 @@ def change_sweep(call: Call, jobs: Jobs, action: bulk.Action) -> Sequence[str]:
             if submitted_by(job) == me:
                 yield job
 
-    return run(bulk.BulkChange(jobs._async._table, action, jobs._async._worker).apply(own_jobs))
+    return run(jobs._async._change_chosen(action, own_jobs))
 
 
 def prioritize(call: Call) -> None:
@@ -151,7 +151,7 @@ CANCEL = change_action(
 )
 RETRY = change_action(
     "queue jobs again that have ended without success",
-    "They have all their attempts again.",
+    "They have all their attempts again. It also takes a queued job that avoids a suspect machine, which ends that.",
     ("raftkv job retry run-8 run-9", "two jobs"),
     ("raftkv job retry --sweep lr", "all jobs of the sweep that have failed, timed out or were cancelled"),
 )

@@ -460,7 +460,9 @@ class AsyncJobs(AsyncWorkQueue):
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
         if state is None and not labels and not owner:
             raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")
-        chosen = partial(self.scan, state=state, labels=labels, owner=owner)
+        return await self._change_chosen(action, partial(self.scan, state=state, labels=labels, owner=owner))
+
+    async def _change_chosen(self, action: Action, chosen: Callable[[], AsyncIterator[Job]]) -> Sequence[str]:
         failures = await self._workers.failures.read() if action == "retry" else Failures()
         return await BulkChange(self._table, action, self._worker, is_held_back=failures.holds_back).apply(chosen)
 
