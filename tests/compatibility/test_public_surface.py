@@ -31,6 +31,7 @@ HERE = Path(__file__).parent
 RECORDINGS = sorted(HERE.glob("surface-*.json"))
 
 CORRECTED = {
+    r"raftkv\.RangeResult\.__len__ is gone": "it only raised TypeError, also in a pattern; that of tuple is back",
     r'requests / .*take\("k"': (
         "a take reads first: the answer with a value of 1 MiB could not be repeated, and its key was lost"
     ),
@@ -86,7 +87,7 @@ def current(part):
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
 def test_nothing_of_a_release_is_gone(path):
     old, new = recorded(path), current("rest")
-    problems = LibraryComparison(old["library"], new["library"]).problems()
+    problems = uncorrected(LibraryComparison(old["library"], new["library"]).problems())
     for section in sorted(old.keys() - {"release", "library", "served"}):
         problems += uncorrected(differences(old[section], new[section], section))
     assert not problems, "\n" + "\n".join(problems)
