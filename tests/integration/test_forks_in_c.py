@@ -1,5 +1,8 @@
 """A client that was used before its process is forked in C: by real uWSGI, and through ctypes."""
 
+import os
+import re
+import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -85,4 +88,7 @@ def test_a_thread_in_the_master_is_warned_of_unless_uwsgi_forks_safely(start, tm
     )
     server = start(*UWSGI, "--socket", "web.sock", "--module", "web", "--master", option)
     server.wait_logged("has read 0")
+    server.wait_logged("spawned uWSGI worker 1")
+    # A worker that was forked beside a thread can hang, and would then outlive its master.
+    os.kill(int(re.search(r"spawned uWSGI worker 1 \(pid: (\d+)", server.log_text())[1]), signal.SIGKILL)
     assert server.log_text().count("--py-call-uwsgi-fork-hooks or --lazy-apps") == warns
