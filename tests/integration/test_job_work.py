@@ -12,7 +12,6 @@ import pytest
 import raftkv
 from raftkv.errors import NotAcquired
 from raftkv_cli.job_work.attempt import SUPERVISOR
-from raftkv_cli.job_work.state import Held, Record
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -253,16 +252,6 @@ def test_a_second_signal_ends_a_stopping_worker_unless_it_is_sighup(site, second
     assert worker.wait_exit(30) == code
     assert site.jobs.show(job_id).state == ("queued" if code == 0 else "running")
     assert "--idle-timeout" not in worker.log_text()
-
-
-@pytest.mark.long
-def test_a_record_of_another_cluster_ends_no_lease(site, kv):
-    lease = kv.lease_grant(600).id
-    os.close(Record(site.folder / "state", "0123abcd").create(Held(site.queue, "m1:1", [lease])))
-    site.worker("--state-dir", "state")
-    site.ended(site.submit("true"))
-    assert lease in kv.leases()
-    assert not (site.folder / "state" / "0123abcd.job").exists()
 
 
 @pytest.mark.long

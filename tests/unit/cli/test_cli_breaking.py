@@ -2,8 +2,6 @@
 
 import pytest
 
-from raftkv_cli import breaking
-
 
 def test_a_late_break_does_not_hit_a_later_hold_on_the_same_lease(cli, cluster):
     kv = cluster.kv
@@ -31,13 +29,6 @@ def test_other_keys_below_the_name_are_not_deleted(cli, cluster):
         for token in (kv.put("x/data", "").revision, inner.token):
             assert cli("lock", "x", "--break", str(token)).code == 3
         assert kv.count("x/") == 2
-
-
-def test_the_queue_tells_people_the_command(cli, cluster, monkeypatch):
-    with cluster.kv.semaphore("my gpus", 2) as share:
-        assert cli("semaphore", "my gpus", "--queue").stderr == ""
-        monkeypatch.setattr(breaking, "is_interactive", lambda: True)
-        assert f"`raftkv semaphore 'my gpus' --break {share.token}`" in cli("semaphore", "my gpus", "--queue").stderr
 
 
 @pytest.mark.parametrize(

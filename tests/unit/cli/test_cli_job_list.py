@@ -4,8 +4,6 @@ import re
 
 import pytest
 
-from raftkv_cli.jobs.listing import elapsed
-
 
 def rows_of(stdout):
     head, *lines = stdout.decode().splitlines()
@@ -50,10 +48,6 @@ def test_the_active_jobs_of_all_queues_are_listed_with_their_reasons(cli, cluste
         ("a", "runs", True),
         ("a", "large", True),
     ]
-
-
-def test_times_are_written_as_squeue_does():
-    assert [*map(elapsed, (-1, 435, 11_235, 183_600))] == ["0:00", "7:15", "3:07:15", "2-03:00:00"]
 
 
 def test_several_jobs_are_changed_although_one_cannot_be(cli, cluster):

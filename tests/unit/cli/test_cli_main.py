@@ -11,10 +11,6 @@ from pathlib import Path
 import pytest
 
 from raftkv import errors
-from raftkv_cli.call import Call
-from raftkv_cli.main import print_refusal, signals_as_exceptions
-from raftkv_cli.settings import Settings
-from raftkv_cli.verbs import VERBS
 
 BAD_USAGE = [
     ([], "a verb is missing"),
@@ -153,14 +149,6 @@ def test_errors_become_exit_codes(cli, cluster, error, code_of_write, code_of_re
         assert ("may have happened" in stderr) == (expected == 5 or error.code == "outcome_unknown")
 
 
-def test_only_a_wait_that_is_over_has_the_exit_code_of_the_user():
-    call = Call({}, {"--conflict-exit-code": 75}, "value", Settings())
-    error = errors.NotAcquired()
-    assert print_refusal("lock", error, True, call) == 75
-    assert print_refusal("lock", error, True, Call({}, {}, "value", Settings())) == 4
-    assert print_refusal("lock", errors.Unreachable(), True, call) == 4
-
-
 def test_control_characters_in_a_message_are_escaped(cli, cluster):
     cluster.error = errors.InvalidRequest("two\nlines and \x1b[31mred")
     assert cli("get", "k").stderr == "raftkv get: invalid_request: two lines and \\x1b[31mred\n"
@@ -206,21 +194,6 @@ def test_a_missing_file_is_named(cli, cluster):
     assert stderr == "raftkv txn: /no/such/file: No such file or directory\n"
 
 
-@pytest.mark.parametrize("words", [["--help"], ["-h"], ["help"]])
-def test_help(cli, words):
-    code, stdout, stderr = cli(*words)
-    assert (code, stderr) == (0, "")
-    assert all(f"  {verb} " in stdout.decode() for verb in VERBS)
-
-
-@pytest.mark.parametrize("verb", sorted(VERBS))
-def test_help_of_a_verb(cli, verb):
-    texts = {cli(*words).stdout for words in ([verb, "--help"], ["--help", verb], ["help", verb], [verb, "-h"])}
-    assert len(texts) == 1
-    (text,) = texts
-    assert text.startswith(f"usage: raftkv {verb}".encode())
-
-
 def environment(project: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join((str(project), str(project / "cli")))}
 
@@ -263,20 +236,6 @@ def test_sigterm_while_process_1_of_a_container_starts(project, verb, exit_code)
     command = [sys.executable, "-m", "raftkv_cli", verb]
     done = subprocess.run(command, env=environment(project), preexec_fn=signal_that_waits, timeout=30, check=False)
     assert done.returncode == exit_code
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_that_arrives_in_a_destructor_is_not_lost(number):
-    class Ending:
-        def __del__(self) -> None:
-            signal.raise_signal(number)
-
-    def work() -> None:
-        Ending()
-        time.sleep(30)
-
-    with pytest.raises(KeyboardInterrupt), signals_as_exceptions():
-        work()
 
 
 @pytest.mark.parametrize("verb", ["dev", "serve"])

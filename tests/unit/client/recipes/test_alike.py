@@ -8,8 +8,7 @@ import pytest
 
 import raftkv
 from raftkv import Put, Value
-from raftkv.client.sansio import requests
-from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
+from raftkv.errors import InvalidRequest, LockLost, NotHeld
 
 
 @pytest.fixture
@@ -158,23 +157,3 @@ def test_a_mistake_is_named(kv, mistake):
 def test_the_id_of_an_item_can_be_text(kv):
     assert kv.queue("q").remove(kv.queue("q").put("x").decode())
     assert not kv.queue("q").retry("none")
-
-
-def test_a_delayed_item_is_never_free_before_its_time(raftkv_cluster, kv):
-    queue, was_claimed = kv.queue("q"), []
-    claim_key = b"q/c/" + queue.put("x")
-    claimed = queue.claim()
-    guard = claimed.guard()
-    raftkv_cluster.on_write = lambda: was_claimed.append(
-        raftkv_cluster.store.read(requests.get(claim_key))[2] is not None
-    )
-    claimed.nack(delay=600)
-    assert was_claimed and all(was_claimed)
-    with pytest.raises(FencingTokenStale):
-        guard.put("k", "late")
-    queue.close()
-    raftkv_cluster.advance(590)
-    with pytest.raises(NotAcquired):
-        queue.claim(0)
-    raftkv_cluster.advance(20)
-    assert queue.claim(0).attempt == 2

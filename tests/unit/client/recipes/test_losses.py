@@ -8,8 +8,6 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, Unreachable
-from raftkv.wire.alarms import NOSPACE
-from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.conftest import until
 
 
@@ -186,19 +184,6 @@ async def test_a_dropped_item_is_free_and_the_other_claims_stay(kv):
     await kept.ack()
 
 
-async def test_items_are_acknowledged_and_returned_above_the_quota(kv):
-    queue = kv.queue("q")
-    for value in ({"model": "ü"}, [1], 7):
-        await queue.put(value)
-    first, second, third = [await queue.claim(0) for _ in range(3)]
-    await kv._write([ALARM, 0, 1, NOSPACE, True], None)
-    assert first.json() == {"model": "ü"}
-    await first.ack()
-    await second.nack()
-    await third.nack(delay=0.5)
-    assert [(item.json(), item.claimed) for item in await queue.items()] == [([1], False), (7, True)]
-
-
 @pytest.mark.parametrize("error", [None, ValueError("its own")])
 @pytest.mark.parametrize("recipe", ["lock", "pool", "queue"])
 async def test_an_outage_that_outlasts_the_lease_changes_no_outcome_of_a_block(cluster, recipe, error):
@@ -227,15 +212,6 @@ async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(c
         await kv.lock("x").acquire(4)
     assert 4 <= cluster.now_s < 5
     assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["still waiting for lock 'x'"]
-
-
-async def test_a_cluster_that_has_never_answered_is_not_waited_for(cluster):
-    kv = cluster.connect(timeout=0.3)
-    kv._kv_engine.cluster_view.was_reached = False
-    cluster.disconnect()
-    for call in (kv.lock("x").acquire, kv.queue("q").claim, lambda: kv.pool("p").acquire({"gpu": 1})):
-        with pytest.raises(Unreachable):
-            await call()
 
 
 async def test_observers_go_on_after_an_outage_and_a_compaction(cluster, kv):

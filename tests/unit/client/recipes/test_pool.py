@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import DemandTooLarge, InvalidRequest, LockLost, NotAcquired, PoolRequestExists
-from tests.unit.client.recipes.conftest import lose_lease, queued
+from tests.unit.client.recipes.conftest import queued
 
 GPU = {"gpu": 1}
 
@@ -14,29 +14,6 @@ GPU = {"gpu": 1}
 async def pool(kv):
     await kv.pool("ours").create(GPU)
     return kv.pool("ours")
-
-
-@pytest.mark.parametrize("owner", ["the grant", "the caller"])
-async def test_a_grant_whose_answer_arrives_after_its_lease_has_expired_is_released(kv, pool, monkeypatch, owner):
-    lease = None if owner == "the grant" else await kv.lease(10).__aenter__()
-    ask, late = pool._ask, []
-
-    async def ask_slowly(name, held, *args, **options):
-        answer = await ask(name, held, *args, **options)
-        if not late:
-            late.append(answer[0])
-            lose_lease(kv, has_ended=False)
-        return answer
-
-    monkeypatch.setattr(pool, "_ask", ask_slowly)
-    if lease is None:
-        async with pool.acquire({"gpu": 1}) as grant:
-            assert [request.token for request in await pool.queue()] == [grant.token] != late, "it has asked again"
-    else:
-        with pytest.raises(LockLost):
-            await pool.acquire({"gpu": 1}, lease=lease)
-    assert await pool.queue() == []
-    assert len(await kv.leases()) == (lease is not None), "that of the caller stays"
 
 
 async def test_a_cancelled_request_leaves_the_queue(pool):

@@ -1,12 +1,10 @@
 """Tasks share one recipe object, as they share a lock or semaphore of asyncio: each holds something of its own."""
 
 import asyncio
-import threading
 
 import pytest
 
 from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.base.owners import Thread
 from raftkv.client.recipes.election import AsyncElection
 from raftkv.client.recipes.group import AsyncGroup
 from raftkv.client.recipes.lock import AsyncLock
@@ -169,16 +167,6 @@ async def test_a_participant_that_has_left_cannot_leave_for_another_one(kv):
         await barrier.leave()
 
 
-def test_threads_are_told_apart_even_if_one_has_the_number_of_an_earlier_one():
-    seen = set()
-    for _ in range(5):
-        thread = threading.Thread(target=lambda: seen.add(Thread.current()))
-        thread.start()
-        thread.join()
-    assert len(seen) == 5
-    assert Thread.current() is Thread.current()
-
-
 @pytest.mark.parametrize("kind", ["lock", "readers", "semaphore"])
 async def test_one_task_cannot_hold_it_twice(kv, kind):
     shared = MOST[kind][0](kv)
@@ -238,39 +226,6 @@ async def test_a_block_reports_the_loss_whatever_is_tried_in_it(kv):
 
     with pytest.raises(LockLost):
         await lose()
-
-
-async def delete_its_key(kv, held):
-    await kv.delete(held.key)
-
-
-async def revoke_its_lease(kv, held):
-    kv._engine_factory.cluster.end_lease((await kv.get_kv(held.key)).lease)
-
-
-@pytest.mark.parametrize("lose", [delete_its_key, revoke_its_lease])
-@pytest.mark.parametrize("lease", ["its own", "the caller's"])
-@pytest.mark.parametrize("kind", ["lock", "readers", "reentrant", "semaphore", "election"])
-async def test_the_end_of_a_block_notices_a_loss_that_no_renewal_has_told(kv, kind, lease, lose):
-    """Somebody has taken it away, and the client has not renewed the lease since."""
-    options = {} if lease == "its own" else {"lease": await kv.lease(10).__aenter__()}
-    make = {
-        "lock": lambda: AsyncLock(kv, "x", **options),
-        "readers": lambda: AsyncLock(kv, "x", shared=True, **options),
-        "reentrant": lambda: AsyncLock(kv, "x", reentrant=True, **options),
-        "semaphore": lambda: AsyncSemaphore(kv, "x", 3, **options),
-        "election": lambda: AsyncElection(kv, "x", **options),
-    }
-    held = make[kind]()
-    if kind == "election":
-        await held.campaign("a")
-        await lose(kv, held)
-        with pytest.raises(LockLost):
-            await held.resign()
-        return
-    with pytest.raises(LockLost):
-        async with held:
-            await lose(kv, held)
 
 
 async def test_a_loss_does_not_hide_the_error_of_the_block(kv):

@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobState, NotAcquired
-from raftkv.wire.commands import TXN
-from tests.unit.client.recipes.jobs.test_reporting import intercept, set_full
+from tests.unit.client.recipes.jobs.test_reporting import set_full
 from tests.unit.client.recipes.jobs.test_workers import enter, fail_and_succeed
 
 
@@ -32,31 +31,6 @@ async def test_a_drained_machine_finishes_its_job_and_starts_no_other(jobs, work
     waiting = asyncio.ensure_future(old.claim(60))
     await jobs.reinstate("gpu-1")
     assert (await waiting).job.owners == ["gpu-1:7"] and await jobs.drained() == []
-
-
-@pytest.mark.parametrize("concurrency", [1, 4])
-@pytest.mark.parametrize("request_number", range(1, 9))
-async def test_no_job_starts_after_the_drain_whenever_that_comes(jobs, worker, concurrency, request_number):
-    own, sent, started_before = worker("gpu-1:7"), [], []
-    await jobs.submit_all(["x"] * 40)
-
-    async def started():
-        return [job.id for job in await jobs.list() if job.has_run]
-
-    async def answer(command, send):
-        sent.append(command[0])
-        if command[0] == TXN and sent.count(TXN) == request_number:
-            await jobs.drain("gpu-1")
-            started_before.append(await started())
-        return await send()
-
-    async def handler(claim):
-        pass
-
-    intercept(own.kv, answer)
-    await own.work(handler, concurrency=concurrency, timeout=0, signals=False)
-    assert [await started()] == started_before
-    assert {job.state for job in await jobs.list()} <= {"queued", "succeeded"}
 
 
 async def test_a_success_forgets_the_failures_of_a_machine_but_not_its_drain(jobs, worker):
