@@ -20,6 +20,8 @@ TESTS = Path(__file__).parent
 # the second one takes its slow and long tests.
 SUITES_OF_FOLDER = {
     **dict.fromkeys(("unit", "paper", "scenarios", "tidy"), ("quick", "slow_units")),
+    **dict.fromkeys(("contract/cli", "contract/client", "contract/recipes"), ("quick", "slow_units")),
+    "contract/processes": ("processes", "quick", "timed"),
     "compatibility": ("quick", "slow_units", "old_data"),
     "properties": ("quick", "simulations"),
     "sim": ("simulations", "quick"),
@@ -33,6 +35,8 @@ SUITES = {suite for suites in SUITES_OF_FOLDER.values() for suite in suites}
 
 # Markers of whole folders, for the runs on another Python. The first folder that contains the test counts.
 MARKER_OF_FOLDER = {
+    "contract/recipes": "recipes",
+    "contract/client": "interpreter",
     "unit/client/recipes": "recipes",
     "unit/client": "interpreter",
     "unit/common": "interpreter",
@@ -47,9 +51,15 @@ MORE = "`make test-all` adds lint, types, the slow tests, faults on real process
 is_default_run = pytest.StashKey[bool]()
 
 
+def folder_of(path: Path) -> str:
+    """The folder below tests/ that decides the suites of this path. Those of tests/contract differ from each other."""
+    parts = path.relative_to(TESTS).parts
+    return "/".join(parts[: 2 if parts[0] == "contract" else 1])
+
+
 def suites_of(path: Path) -> tuple[str, ...]:
-    """The suites of the folder below tests/ that contains this path."""
-    folder = path.relative_to(TESTS).parts[0]
+    """The suites of the folder that contains this path."""
+    folder = folder_of(path)
     if folder not in SUITES_OF_FOLDER:
         raise pytest.UsageError(f"tests/{folder} belongs to no suite: add it to tests/suites.py")
     return SUITES_OF_FOLDER[folder]
@@ -103,7 +113,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     suite = config.option.markexpr.partition(" and ")[0]
     if suite not in SUITES or " or " in config.option.markexpr or TESTS not in collection_path.parents:
         return None
-    is_known = collection_path.relative_to(TESTS).parts[0] in SUITES_OF_FOLDER
+    is_known = folder_of(collection_path) in SUITES_OF_FOLDER
     return True if is_known and not may_hold(collection_path, suite) else None
 
 

@@ -56,7 +56,7 @@ test-newest: newest ## the client's tests and the main job on Python 3.14 (NEWES
 test-other:
 	@echo "the client's tests and the main job on $$($(OTHER)/bin/python -VV)"
 	$(OTHER)/bin/pytest -q $(CLIENTS) -m "($(ON_NEWEST)) and not long" \
-		$(addprefix tests/unit/,client common server/replica wire)
+		$(addprefix tests/unit/,client common server/replica wire) $(addprefix tests/contract/,client recipes)
 	$(OTHER)/bin/python examples/main_job.py
 
 ONLY ?=

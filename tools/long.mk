@@ -58,7 +58,7 @@ test-integrations: $(DEV) ## Celery, filelock, OpenTelemetry and the orchestrato
 	$(PYTHON) -m venv $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest -q -o faulthandler_timeout=1500 \
-		tests/integration/test_celery*.py $(addprefix tests/integration/test_,filelock.py opentelemetry.py)
+		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 	@$(MAKE) test-orchestrators
 
 # Each has an environment of its own: together they pin hundreds of packages.
@@ -93,7 +93,8 @@ test-lowest: $(DEV) ## unit tests and adapters with the lowest versions that pyp
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
 		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
 	$(VENV)/lowest/bin/python -m pytest -q -m "not long" $(addprefix tests/unit/,server wire client integrations) \
-		tests/integration/test_celery*.py $(addprefix tests/integration/test_,filelock.py opentelemetry.py)
+		$(addprefix tests/contract/,client recipes) \
+		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 
 test-installs: $(DEV) ## the last commit from a wheel, an archive and a git URL, with each extra alone; twenty minutes
 	$(PYTEST) -o faulthandler_timeout=1500 -m installs

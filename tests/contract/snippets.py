@@ -4,7 +4,7 @@ import ast
 import re
 from pathlib import Path
 
-PROJECT = Path(__file__).resolve().parents[1]
+PROJECT = Path(__file__).resolve().parents[2]
 PROMISE = re.compile(r"  # prints (.*)")
 
 

@@ -19,10 +19,10 @@ from raftkv.wire import commands
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process
 from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.processes.test_job_work import Site
 
 from .conftest import StartCluster
 from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
-from .test_job_work import Site
 from .test_scarce_resources import GREETING
 
 pytestmark = pytest.mark.integration

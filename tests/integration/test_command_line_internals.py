@@ -5,7 +5,7 @@ import os
 import pytest
 
 from raftkv_cli.start import read_key
-from tests.integration.test_command_line import raftkv
+from tests.contract.processes.test_command_line import raftkv
 
 pytestmark = pytest.mark.integration
 

@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
-from tests.differential.real import binary
-
-from . import (
+from tests.contract.processes import (
     held,
     test_held_signals,
     test_lock_command,
     test_recipes,
     test_recipes_jobs,
     test_recipes_lock,
-    test_recipes_rendezvous,
 )
+from tests.differential.real import binary
+
+from . import test_recipes_rendezvous
 from .harness.overetcd import OverEtcd
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]

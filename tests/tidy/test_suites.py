@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.suites import MORE, SUITES, SUITES_OF_FOLDER, TESTS
+from tests.suites import MORE, SUITES, SUITES_OF_FOLDER, TESTS, folder_of
 
 FILES = {
     "unit/test_a.py": "def test_plain(): pass\n@pytest.mark.slow\ndef test_slow(): pass\n",
@@ -66,7 +66,7 @@ def test_a_test_that_no_suite_would_find_is_refused(run_pytest):
 
 
 def test_each_folder_of_tests_has_a_suite():
-    assert {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")} == set(SUITES_OF_FOLDER)
+    assert {folder_of(path) for path in TESTS.rglob("test_*.py")} == set(SUITES_OF_FOLDER)
 
 
 def test_each_suite_has_a_target(project):

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from tests.unit.cli.conftest import RunCli
+from tests.contract.support import RunCli
 
 
 class Waits(socketserver.StreamRequestHandler):

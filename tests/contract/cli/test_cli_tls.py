@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.tls import Tls
+from raftkv import Tls
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoSpace
-from tests.unit.cli.cluster import Cluster
+from tests.contract.support import RecordingCluster as Cluster
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4
 TARGET = ("endpoints", "cluster_name", "timeout")

@@ -7,8 +7,8 @@ from typing import Iterator
 
 import pytest
 
+from raftkv import Event, WatchBatch
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.watch_state import Event, WatchBatch
 
 OK, INTERRUPTED = 0, 130
 

@@ -9,10 +9,7 @@ from typing import Callable, NamedTuple
 
 import pytest
 
-from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .shell import state_of
+from tests.contract.support import RAFTKV, state_of, wait_until
 
 PROGRAM = """
 import os, signal, time

@@ -12,10 +12,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
-from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.support import (
+    MARK_VARIABLE,
+    RAFTKV,
+    Cluster,
+    Process,
+    Supervisor,
+    log_tail,
+    raftkv_environment,
+    run_raftkv,
+    wait_until,
+)
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "merge_platform"
 WORKER_TTL_S = 3

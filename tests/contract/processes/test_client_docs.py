@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import raftkv
-from tests.snippets import run, snippets
+from tests.contract.snippets import run, snippets
 
 pytestmark = pytest.mark.integration
 

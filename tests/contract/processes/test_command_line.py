@@ -14,12 +14,19 @@ from typing import Any
 import pytest
 
 from raftkv import Client
-from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
-from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .harness.offices import MOVE_DEADLINE_S, is_too_slow, move_leader
-from .in_process import raftkv_
+from tests.contract.support import (
+    CLUSTER_NAME,
+    MOVE_DEADLINE_S,
+    RAFTKV,
+    Cluster,
+    Process,
+    is_too_slow,
+    move_leader,
+    raftkv_,
+    raftkv_environment,
+    run_raftkv,
+    wait_until,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -60,7 +67,7 @@ def document(where: Cluster | str, *arguments: str, code: int = OK) -> Any:
 
 
 def test_put_get_del(healthy):
-    """The verbs of the first minute. tests/unit/cli has their options and formats."""
+    """The verbs of the first minute. tests/contract/cli has their options and formats."""
     assert raftkv(healthy, "put", "simple", "value") == b"OK\n"
     assert raftkv(healthy, "get", "simple") == b"value\n"
     assert raftkv(healthy, "txn", standard_input=b"\nget simple\n") == b"SUCCESS\nsimple\nvalue\n"

@@ -10,9 +10,7 @@ from typing import Callable
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.process import RAFTKV, Process, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.support import RAFTKV, PortReservations, Process, run_raftkv, wait_until
 
 pytestmark = pytest.mark.integration
 

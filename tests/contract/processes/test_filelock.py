@@ -16,12 +16,11 @@ import pytest
 import raftkv
 from raftkv.errors import LockLost, NotHeld
 from raftkv.integrations.filelock import lock_name
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.forked import fork, in_child, start
+from tests.contract.support import fork, in_child, start, wait_until
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "integrations.md"
 TTL_S = 2.0
 
 

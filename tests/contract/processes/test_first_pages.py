@@ -5,8 +5,8 @@ import shlex
 
 import pytest
 
-from raftkv_jepsen.machines.process import run_raftkv
-from tests.snippets import PROJECT, run, snippets
+from tests.contract.snippets import PROJECT, run, snippets
+from tests.contract.support import run_raftkv
 
 pytestmark = pytest.mark.integration
 

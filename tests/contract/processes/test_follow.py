@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.support import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from raftkv_jepsen.machines.process import raftkv_environment
+from tests.contract.support import raftkv_environment
 
 pytestmark = pytest.mark.integration
 

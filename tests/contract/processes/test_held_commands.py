@@ -6,11 +6,8 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.process import RAFTKV, Process
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .held import thing, training, wait_for_leftovers
-from .in_process import raftkv_
+from tests.contract.processes.held import thing, training, wait_for_leftovers
+from tests.contract.support import RAFTKV, Process, raftkv_, wait_until
 
 __all__ = ["thing", "training"]
 

@@ -17,11 +17,8 @@ from typing import Callable
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.process import Process
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
-
-from .held import Thing, Training, thing, training, wait_for_leftovers
-from .shell import descendants, state_of
+from tests.contract.processes.held import Thing, Training, thing, training, wait_for_leftovers
+from tests.contract.support import Process, descendants, holds_for, state_of, wait_until
 
 __all__ = ["thing", "training"]
 

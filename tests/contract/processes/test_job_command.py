@@ -5,8 +5,7 @@ import json
 import pytest
 
 import raftkv
-
-from .in_process import raftkv_
+from tests.contract.support import raftkv_
 
 pytestmark = pytest.mark.integration
 

@@ -7,11 +7,9 @@ import sys
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
-from tests.snippets import PROJECT, run, snippets
-
-from .test_auth import ANN, ENVIRONMENT, ROOT
-from .test_job_work import Site
+from tests.contract.processes.test_job_work import Site
+from tests.contract.snippets import PROJECT, run, snippets
+from tests.contract.support import ANN, ENVIRONMENT, RAFTKV, ROOT, Process, raftkv_environment
 
 pytestmark = pytest.mark.integration
 

@@ -10,14 +10,20 @@ import sys
 import pytest
 
 import raftkv
-from raftkv.common.limits import MIB
-from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.snippets import PROJECT
-
-from .in_process import raftkv_
-from .test_auth import ANN, ENVIRONMENT, EVE, ROOT, found
-from .test_job_work import Site
+from tests.contract.processes.test_job_work import Site
+from tests.contract.snippets import PROJECT
+from tests.contract.support import (
+    ANN,
+    ENVIRONMENT,
+    EVE,
+    MIB,
+    RAFTKV,
+    ROOT,
+    found,
+    raftkv_,
+    raftkv_environment,
+    wait_until,
+)
 
 pytestmark = pytest.mark.integration
 

@@ -5,9 +5,7 @@ leads.
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .test_auth import ANN, guarded, shared_guarded
+from tests.contract.support import ANN, guarded, shared_guarded, wait_until
 
 __all__ = ["guarded", "shared_guarded"]
 

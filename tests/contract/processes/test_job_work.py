@@ -11,13 +11,19 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
-from raftkv_cli.job_work.attempt import SUPERVISOR
-from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
-from .shell import state_of
-from .test_auth import ANN, ENVIRONMENT, ROOT, found
+from tests.contract.support import (
+    ANN,
+    ENVIRONMENT,
+    RAFTKV,
+    ROOT,
+    SUPERVISOR,
+    Process,
+    found,
+    raftkv_,
+    raftkv_environment,
+    state_of,
+    wait_until,
+)
 
 pytestmark = pytest.mark.integration
 

@@ -4,11 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.process import RAFTKV, run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
-from .shell import state_of
+from tests.contract.support import RAFTKV, raftkv_, run_raftkv, state_of, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,11 +13,17 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
-from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
-from raftkv_jepsen.machines.waiting import holds_for, wait_until
-
-from .shell import PROMPT, Shell, descendants, state_of
+from tests.contract.support import (
+    HANG_UP_SECONDS,
+    PROMPT,
+    RAFTKV,
+    Shell,
+    descendants,
+    holds_for,
+    raftkv_environment,
+    state_of,
+    wait_until,
+)
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from .harness.merge_platform import EXAMPLE, MergePlatform, choose
+from tests.contract.processes.merge_platform import EXAMPLE, MergePlatform, choose
 
 pytestmark = [pytest.mark.integration, pytest.mark.merges]
 

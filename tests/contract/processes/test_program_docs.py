@@ -10,10 +10,8 @@ from typing import Iterator
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.process import Process, raftkv_environment
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.snippets import snippets
+from tests.contract.snippets import snippets
+from tests.contract.support import Cluster, Process, raftkv_environment, wait_until
 
 pytestmark = pytest.mark.integration
 

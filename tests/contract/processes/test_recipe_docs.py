@@ -3,8 +3,8 @@
 import pytest
 
 import raftkv
-from raftkv.client.blocking.base_client import Recipes
-from tests.snippets import run, snippets
+from tests.contract.snippets import run, snippets
+from tests.contract.support import idle_leases
 
 pytestmark = pytest.mark.integration
 
@@ -21,11 +21,6 @@ SNIPPETS |= {
 }
 
 
-def test_every_recipe_has_a_snippet():
-    recipes = {name for name in vars(Recipes) if not name.startswith("_")} - {"follow"}  # in docs/client.md
-    assert [name for name in sorted(recipes) if f"kv.{name}(" not in "".join(SNIPPETS.values())] == []
-
-
 async def test_the_snippet_of_sweeps(healthy, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     (code,) = (code for code in snippets("docs/sweeps.md") if "submit_all" in code)
@@ -39,6 +34,4 @@ async def test_snippet(healthy, name):
         rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
         # `reinstate` notes for an hour which failures do not count any more, on leases that nobody renews.
         notes = {pair.lease for part in ("counted/", "k/") for pair in kv.get_prefix(f"teams/{part}")}
-        assert set(kv.leases()) <= rounds | notes | {
-            idle.lease_id for each in kv._idle_leases.values() for idle in each
-        }, "everything was given back"
+        assert set(kv.leases()) <= rounds | notes | idle_leases(kv), "everything was given back"

@@ -5,10 +5,7 @@ import threading
 import pytest
 
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotANumber, NotHeld
-from raftkv_jepsen.machines.process import run_raftkv
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
+from tests.contract.support import raftkv_, run_raftkv, wait_until
 
 pytestmark = pytest.mark.integration
 

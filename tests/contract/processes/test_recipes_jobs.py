@@ -7,8 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
-from raftkv.client.blocking.job_claim import JobClaim
-from raftkv.client.recipes.jobs.model.job import Job
+from raftkv import Job, JobClaim
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -16,10 +15,7 @@ from raftkv.errors import (
     JobState,
     NotAcquired,
 )
-from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
+from tests.contract.support import RAFTKV, raftkv_, wait_until
 
 pytestmark = pytest.mark.integration
 

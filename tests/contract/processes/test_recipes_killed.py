@@ -10,7 +10,7 @@ import time
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.support import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -95,7 +95,7 @@ async def test_what_the_killed_held_is_free_in_its_time_and_not_before(healthy, 
 
     What counts is the last renewal that the cluster has seen.
     """
-    holder = start(sys.executable, "-m", "tests.integration.test_recipes_killed", healthy.endpoints)
+    holder = start(sys.executable, __file__, healthy.endpoints)
     wait_until(lambda: holder.log_text().endswith("}\n"), "all to be held", deadline_s=30, seen=holder.log_text)
     leases, freed_at = json.loads(holder.log_text()), {}
 

@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
-from raftkv_jepsen.machines.waiting import wait_until
+from tests.contract.support import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -1,4 +1,4 @@
-"""Pools on three members: what needs the clock of the leader, a restart or a command. tests/unit/client/recipes has the
+"""Pools on three members: what needs the clock of the leader, a restart or a command. tests/contract/recipes has the
 rest.
 """
 
@@ -13,10 +13,7 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
-from raftkv_jepsen.machines.process import RAFTKV
-from raftkv_jepsen.machines.waiting import wait_until
-
-from .in_process import raftkv_
+from tests.contract.support import RAFTKV, raftkv_, wait_until
 
 pytestmark = pytest.mark.integration
 

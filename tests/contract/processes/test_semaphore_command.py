@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.process import run_raftkv
+from tests.contract.support import Cluster, run_raftkv
 
 pytestmark = pytest.mark.integration
 

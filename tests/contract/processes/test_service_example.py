@@ -10,9 +10,8 @@ from http.client import HTTPConnection
 
 import pytest
 
-from raftkv_jepsen.machines.ports import PortReservations
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.snippets import PROJECT, snippets
+from tests.contract.snippets import PROJECT, snippets
+from tests.contract.support import PortReservations, wait_until
 
 pytestmark = pytest.mark.integration
 

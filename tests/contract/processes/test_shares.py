@@ -14,8 +14,7 @@ from itertools import count
 import pytest
 
 import raftkv
-
-from .test_auth import ENVIRONMENT, ROOT, found
+from tests.contract.support import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
 

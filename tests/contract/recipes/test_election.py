@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from raftkv.client.recipes.election import AsyncElection
+from raftkv import AsyncElection
 from raftkv.errors import LockLost
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.contract.support import lose_lease
 
 pytestmark = pytest.mark.interpreter
 

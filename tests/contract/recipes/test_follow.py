@@ -10,8 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClientClosed, InvalidRequest
-from raftkv_jepsen.machines.waiting import wait_until
-from tests.unit.client.recipes.conftest import until
+from tests.contract.support import until, wait_until
 
 
 @pytest.mark.parametrize("seed", range(5))

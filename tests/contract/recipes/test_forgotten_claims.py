@@ -7,9 +7,7 @@ import gc
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.worker.claim import AsyncJobClaim
-from raftkv.client.recipes.queue import AsyncQueue
+from raftkv import AsyncJobClaim, AsyncJobs, AsyncQueue
 from raftkv.errors import FencingTokenStale
 
 pytestmark = pytest.mark.interpreter

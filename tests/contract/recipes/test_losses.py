@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, Unreachable
-from tests.unit.client.recipes.conftest import until
+from tests.contract.support import until
 
 
 async def acquired(held):

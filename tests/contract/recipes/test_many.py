@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.client.recipes.conftest import new_cluster
+from tests.contract.support import new_cluster
 
 COUNT = 45  # queue entries of 100 bytes: more than 4 KiB
 LARGE = "v" * 300

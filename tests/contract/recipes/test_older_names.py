@@ -10,7 +10,7 @@ import raftkv
 from raftkv import NewJob
 from raftkv.errors import InvalidRequest, JobState
 from raftkv.testing import raftkv_cluster  # noqa: F401
-from raftkv_cli.main import main
+from tests.contract.support import main
 
 NAMES = pytest.mark.parametrize(("new", "old"), [("delay", "after"), ("retry_delay", "pause")])
 

@@ -5,13 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.election import AsyncElection
-from raftkv.client.recipes.group import AsyncGroup
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.queue import AsyncQueue
-from raftkv.client.recipes.semaphore import AsyncSemaphore
+from raftkv import AsyncDoubleBarrier, AsyncElection, AsyncGroup, AsyncJobs, AsyncLock, AsyncQueue, AsyncSemaphore
 from raftkv.errors import NotAcquired
 
 NAME = "model-7"

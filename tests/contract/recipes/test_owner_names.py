@@ -5,10 +5,7 @@ import socket
 
 import pytest
 
-from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.election import AsyncElection
-from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.semaphore import AsyncSemaphore
+from raftkv import AsyncDoubleBarrier, AsyncElection, AsyncLock, AsyncSemaphore
 
 PROCESS = f"{socket.gethostname()}:{os.getpid()}".encode()
 

@@ -6,8 +6,8 @@ from multiprocessing import context
 import pytest
 
 import raftkv
-from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import InvalidRequest
+from tests.contract.support import client_of, have_same_options, login_of
 
 MADE = {
     "lock": ("l",),
@@ -37,8 +37,7 @@ def test_a_client_becomes_an_equal_new_one(cls, options):
     copy = copied(kv)
     assert type(copy) is cls
     assert copy.endpoints == kv.endpoints
-    assert copy._options._replace(tls=None) == kv._options._replace(tls=None)
-    assert (copy._options.tls is None) == (kv._options.tls is None)
+    assert have_same_options(copy, kv)
 
 
 @BOTH
@@ -49,7 +48,7 @@ def test_a_client_without_endpoints_reads_the_environment_of_its_new_process(cls
     assert b"secret" not in pickled
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "b:1")
     copy = pickle.loads(pickled)
-    assert (copy.endpoints, copy._options.login) == (("b:1",), ("ann", "secret"))
+    assert (copy.endpoints, login_of(copy)) == (("b:1",), ("ann", "secret"))
 
 
 @BOTH
@@ -58,7 +57,7 @@ def test_a_password_is_passed_to_new_processes_only(cls, monkeypatch):
     with pytest.raises(InvalidRequest, match="only to a new process"):
         pickle.dumps(kv)
     monkeypatch.setattr(context, "get_spawning_popen", object)
-    assert copied(kv)._options.login == ("ann", "secret")
+    assert login_of(copied(kv)) == ("ann", "secret")
 
 
 def test_a_subclass_is_made_with_its_own_arguments():
@@ -77,11 +76,7 @@ def test_recipes_share_the_new_client(cls, name):
     kv = cls("a:1")
     recipe, other, copy = copied((getattr(kv, name)(*MADE[name]), kv.counter("n"), kv))
     assert type(recipe) is type(getattr(kv, name)(*MADE[name]))
-    assert other._kv is copy
-
-
-def test_every_recipe_is_tested():
-    assert set(MADE) == {name for name in vars(Recipes) if not name.startswith("_")}
+    assert client_of(other) is copy
 
 
 @BOTH

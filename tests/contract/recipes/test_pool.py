@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import DemandTooLarge, InvalidRequest, LockLost, NotAcquired, PoolRequestExists
-from tests.unit.client.recipes.conftest import queued
+from tests.contract.support import queued
 
 GPU = {"gpu": 1}
 

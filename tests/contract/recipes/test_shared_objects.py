@@ -4,13 +4,9 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.barrier import AsyncDoubleBarrier
-from raftkv.client.recipes.election import AsyncElection
-from raftkv.client.recipes.group import AsyncGroup
-from raftkv.client.recipes.lock import AsyncLock
-from raftkv.client.recipes.semaphore import AsyncSemaphore
+from raftkv import AsyncDoubleBarrier, AsyncElection, AsyncGroup, AsyncLock, AsyncSemaphore
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
-from tests.unit.client.recipes.conftest import kept_leases, lose_lease
+from tests.contract.support import kept_leases, lose_lease
 
 MOST = {
     "lock": (lambda kv: AsyncLock(kv, "x"), 1),

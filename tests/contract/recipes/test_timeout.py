@@ -7,7 +7,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
-from tests.unit.client.recipes.conftest import queued
+from tests.contract.support import queued
 
 SHORT_S = 0.2
 TAKE = {

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftkv.errors import NotAcquired
-from tests.unit.client.recipes.slow_cluster import run_slowly, slow_client
+from tests.contract.support import run_slowly, slow_client
 
 
 async def take_lock(kv, timeout, **options):

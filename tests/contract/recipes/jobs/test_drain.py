@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobState, NotAcquired
-from tests.unit.client.recipes.jobs.test_reporting import set_full
-from tests.unit.client.recipes.jobs.test_workers import enter, fail_and_succeed
+from tests.contract.recipes.jobs.test_workers import enter, fail_and_succeed
+from tests.contract.support import set_full
 
 
 @pytest.fixture

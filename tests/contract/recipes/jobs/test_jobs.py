@@ -7,9 +7,7 @@ from itertools import chain
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.queue import AsyncQueue
-from raftkv.client.recipes.semaphore import AsyncSemaphore
+from raftkv import AsyncJobs, AsyncQueue, AsyncSemaphore
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -18,7 +16,7 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
-from tests.unit.client.recipes.conftest import new_cluster, until
+from tests.contract.support import new_cluster, until
 
 FIELDS_OF_0_1 = {
     *("id", "payload", "state", "priority", "attempt", "attempts_max", "run_limit", "workers", "labels"),

@@ -5,10 +5,9 @@ import json
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.model.options import NewJob
+from raftkv import AsyncJobs, NewJob
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, NotAcquired
-from tests.unit.client.recipes.conftest import until
+from tests.contract.support import until
 
 
 async def test_many_jobs_by_one_call(jobs):

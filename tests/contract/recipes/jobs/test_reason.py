@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv import AsyncJobs
 from raftkv.errors import JobNotFound, NotAcquired
-from tests.unit.client.recipes.jobs.test_workers import fail_and_succeed
+from tests.contract.recipes.jobs.test_workers import fail_and_succeed
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv import AsyncJobs
 from raftkv.errors import NotAcquired
-from tests.unit.client.recipes.slow_cluster import run_slowly, slow_client
+from tests.contract.support import run_slowly, slow_client
 
 pytestmark = pytest.mark.slow
 

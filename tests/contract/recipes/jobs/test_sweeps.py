@@ -7,7 +7,7 @@ import pytest
 
 from raftkv import JobSummary, NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired
-from tests.unit.client.recipes.jobs.test_many_jobs import compact, settle
+from tests.contract.support import compact, settle
 
 RUN = {"run": "7"}
 

@@ -8,6 +8,7 @@ import time
 import pytest
 
 import raftkv
+from tests.contract.support import client_of
 
 pytestmark = pytest.mark.interpreter
 
@@ -163,7 +164,7 @@ def test_iteration(jobs):
         with claim:
             pass
     assert [job.state for job in jobs.list()] == ["succeeded"] * 2
-    queue = jobs._kv.queue("q")
+    queue = client_of(jobs).queue("q")
     queue.put("a")
     for item in queue:
         with item:

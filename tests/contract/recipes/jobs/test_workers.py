@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv import AsyncJobs
 from raftkv.errors import FencingTokenStale, InvalidRequest, NotAcquired
-from tests.unit.client.recipes.conftest import lose_lease
+from tests.contract.support import lose_lease
 
 
 @pytest.fixture

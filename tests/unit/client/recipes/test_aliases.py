@@ -10,7 +10,7 @@ import raftkv
 from raftkv.client.recipes import group, pool, queue, semaphore
 from raftkv.client.recipes.jobs import jobs
 from raftkv.errors import InvalidRequest
-from tests.snippets import PROJECT
+from tests.contract.snippets import PROJECT
 from tests.unit.client.recipes.conftest import queued
 
 ALIASES = [

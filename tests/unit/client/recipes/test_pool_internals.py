@@ -4,8 +4,8 @@
 import pytest
 
 from raftkv.errors import LockLost
+from tests.contract.recipes.test_pool import pool  # noqa: F401
 from tests.unit.client.recipes.conftest import lose_lease
-from tests.unit.client.recipes.test_pool import pool  # noqa: F401
 
 
 @pytest.mark.parametrize("owner", ["the grant", "the caller"])

@@ -4,7 +4,7 @@
 import pytest
 
 from raftkv.wire.commands import TXN
-from tests.unit.client.recipes.jobs.test_drain import worker  # noqa: F401
+from tests.contract.recipes.jobs.test_drain import worker  # noqa: F401
 from tests.unit.client.recipes.jobs.test_reporting import intercept
 
 

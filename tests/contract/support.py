@@ -1,0 +1,69 @@
+"""The only file of this folder that knows internals. It supplies the fixtures and the tools of the others.
+
+`make test-released` runs the last release's files of this folder with today's version of this one. So when an internal
+moves, change its import here, and keep each name and its meaning for as long as the last release's tests use it. Never
+hide a change of public behaviour here.
+"""
+
+from raftkv_cli.job_work.attempt import SUPERVISOR
+from raftkv_cli.main import main
+from raftkv_cli.supervision.supervisor import MARK_VARIABLE, Supervisor
+from raftkv_cli.supervision.terminal import HANG_UP_SECONDS
+from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
+from raftkv_jepsen.machines.waiting import holds_for, wait_until
+from tests.forked import fork, in_child, start
+from tests.integration import conftest as process_fixtures
+from tests.integration.harness.offices import MOVE_DEADLINE_S, is_too_slow, move_leader
+from tests.integration.in_process import raftkv_
+from tests.integration.shell import PROMPT, Shell, descendants, state_of
+from tests.integration.test_auth import ANN, ENVIRONMENT, EVE, ROOT, found, guarded, shared_guarded
+from tests.unit import conftest as unit_fixtures
+from tests.unit.cli import conftest as cli_fixtures
+from tests.unit.cli.cluster import Cluster as RecordingCluster
+from tests.unit.cli.conftest import RunCli
+from tests.unit.client import conftest as client_fixtures
+from tests.unit.client.recipes import conftest as recipe_fixtures
+from tests.unit.client.recipes.conftest import kept_leases, lose_lease, new_cluster, queued, until
+from tests.unit.client.recipes.jobs.test_many_jobs import compact, settle
+from tests.unit.client.recipes.jobs.test_reporting import intercept, set_full
+from tests.unit.client.recipes.slow_cluster import run_slowly, slow_client
+
+# ruff: noqa: F401 (the tests import these names from here)
+
+MIB = 1024 * 1024
+
+# Of two fixtures with one name, that of the later module counts.
+FIXTURE_MODULES = {
+    "cli": (unit_fixtures, cli_fixtures),
+    "client": (unit_fixtures, client_fixtures),
+    "recipes": (unit_fixtures, client_fixtures, recipe_fixtures),
+    "processes": (process_fixtures,),
+}
+
+
+def fixtures_of(folder):
+    """All names for the conftest.py of a folder. It lists none itself, so that a fixture can come to need another."""
+    modules = FIXTURE_MODULES[folder]
+    return {name: value for module in modules for name, value in vars(module).items() if not name.startswith("__")}
+
+
+def client_of(recipe):
+    return recipe._kv
+
+
+def login_of(kv):
+    """The user and the password of a client."""
+    return kv._options.login
+
+
+def have_same_options(kv, other):
+    """Whether two clients are configured alike. Of TLS, only its use is compared."""
+    first, second = (each._options._replace(tls=each._options.tls is not None) for each in (kv, other))
+    return first == second
+
+
+def idle_leases(kv):
+    """The ids of the leases that a client keeps for its next recipe."""
+    return {idle.lease_id for each in kv._idle_leases.values() for idle in each}
