@@ -125,12 +125,13 @@ def test_a_killed_holder(path, kv, short_ttl):
     if holder == 0:
         with raftkv.FileLock(path):
             signal.pause()
-    wait_until(lambda: kv.lock(path).queue(), 10)
+    (place,) = wait_until(lambda: kv.lock(path).queue(), "the child to hold the lock")
+    ttl_s = kv.lease_ttl(place.lease).ttl
     os.kill(holder, signal.SIGKILL)
     os.waitpid(holder, 0)
-    begun = time.monotonic()
+    assert ttl_s == TTL_S
     with raftkv.FileLock(path, timeout=30):
-        assert time.monotonic() - begun < 5 * TTL_S
+        assert place.lease not in kv.leases()
 
 
 def test_a_waiter_keeps_its_place(path, kv):

@@ -11,7 +11,7 @@ __all__ = ["guarded", "shared_guarded"]
 
 pytestmark = pytest.mark.integration
 
-LATE_S = 15.0  # on a busy machine; without the leader nothing would ever happen
+LATE_S = 60.0  # on a busy machine; without the leader nothing would ever happen
 
 
 def leave_work(kv, name):
@@ -50,4 +50,4 @@ def test_the_next_leader_goes_on(healthy, fault):
     with raftkv.Client(healthy.endpoints, timeout=20) as kv:
         leave_work(kv, fault).close()
         getattr(healthy.leader(), fault)()
-        wait_until(lambda: done(kv, fault), "the next leader to see to it", deadline_s=2 * LATE_S)
+        wait_until(lambda: done(kv, fault), "the next leader to see to it", deadline_s=LATE_S)

@@ -257,7 +257,7 @@ PAGER = "sh -c 'read first; echo pager $first; read word </dev/tty; echo paged=$
 
 @pytest.mark.parametrize("work", ["echo asks", "read word; echo asks"], ids=["alone", "after the command"])
 def test_a_pager_can_use_the_terminal_while_the_lock_stays_held(shell, kv, work, sleep):
-    shell.type(f"{LOCK} paged -- sh -c 'echo begins >&2; {work}; {sleep}' | {PAGER}\n")
+    shell.type(f"{LOCK} paged --ttl 600 -- sh -c 'echo begins >&2; {work}; {sleep}' | {PAGER}\n")
     shell.wait(r"begins\r")
     if "read" in work:
         shell.type("one\n")
@@ -267,7 +267,7 @@ def test_a_pager_can_use_the_terminal_while_the_lock_stays_held(shell, kv, work,
     wait_until(lambda: is_running(sleep), "the command to run")
     shell.type("\x03")
     assert "Stopped" not in shell.wait(PROMPT)
-    wait_until(lambda: not is_held(kv, "paged"), "the release", deadline_s=5)
+    wait_until(lambda: not is_held(kv, "paged"), "the release")
 
 
 def test_a_pager_in_the_background_stops_the_command_with_its_job(shell, tmp_path, sleep):

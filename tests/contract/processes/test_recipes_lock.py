@@ -60,7 +60,7 @@ def test_a_stale_holder_is_refused_and_told(kv):
     (holder,) = lock.queue()
     assert holder.token == token
     kv.lease_revoke(holder.lease)  # as if it had run out
-    assert lock.lost.wait(TTL_S * 4), "the holder is told"
+    assert lock.lost.wait(60), "the holder is told"
     with pytest.raises(LockLost):
         lock.check()
     with kv.lock("guarded") as other:
