@@ -18,7 +18,7 @@ test-rest: ## `test-all` without `test`
 
 test-in-foreground:
 	@$(MAKE) --jobs --output-sync test-slow-units test-interpreter
-	@$(MAKE) test-processes
+	@$(MAKE) --jobs --output-sync test-processes test-released-part
 test-in-background:
 	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units check-types docs
 
@@ -58,6 +58,12 @@ test-other:
 	$(OTHER)/bin/pytest -q $(CLIENTS) -m "($(ON_NEWEST)) and not long" \
 		$(addprefix tests/unit/,client common server/replica wire) $(addprefix tests/contract/,client recipes)
 	$(OTHER)/bin/python examples/main_job.py
+
+# The paths are those of the last release. None of these tests bounds wall-clock or CPU time.
+RELEASED_PART := $(addprefix tests/contract/,cli client recipes) --ignore tests/contract/recipes/test_testing.py \
+	$(patsubst %,tests/contract/processes/test_%.py,first_pages job_command job_work lock_command)
+test-released-part: $(DEV) ## the part of `test-released` that CI runs
+	$(BIN)/python -m tests.released -n 2 --dist loadfile -m "not slow and not long" $(RELEASED_PART)
 
 ONLY ?=
 test-torch: torch network-tools ## PyTorch on a real cluster: store, torchrun, torchft

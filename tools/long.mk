@@ -87,6 +87,11 @@ OLD ?=
 test-upgrade: $(DEV) ## members and clients of the last release beside this version (OLD=COMMIT for another)
 	OLD="$(OLD)" $(PYTEST) $(PARALLEL) -m upgrade
 
+PART ?=
+test-released: $(DEV) ## the last release's tests, examples and snippets on this version (PART="-k sweeps"); ten minutes
+	$(BIN)/python -m tests.released $(PARALLEL) -o faulthandler_timeout=900 \
+		-m "not (timed or crowd or merges and long)" $(PART)
+
 test-lowest: $(DEV) ## unit tests and adapters with the lowest versions that pyproject.toml allows; ten minutes
 	$(PYTHON) -m venv --clear $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 TARGETS: Final[dict[str, tuple[str, ...]]] = {
     "test-kubernetes": (),
     "test-upgrade": (),
+    "test-released": (),
     "test-lowest": (),
     "test-etcd-clients": (),
     "test-merges": (),

@@ -58,7 +58,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
         "test-long-units", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
     )
     done, ran = checkout.check()
-    assert done.returncode == 1 and len(ran) == 19 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
+    assert done.returncode == 1 and len(ran) == 20 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
     assert "| test-compose | skipped | 0 | 20 skipped; no Docker engine |" in done.stdout
     assert "| test-upgrade | failed | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
     assert "| test-long-units | passed | 0 | 3 passed, 1 skipped; no root |" in done.stdout
@@ -69,7 +69,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
     assert checkout.check("sim")[1] == ["sim 10"]
 
     checkout.commit("raftkv/a.py", "changed")
-    assert len(checkout.check()[1]) == 19
+    assert len(checkout.check()[1]) == 20
 
 
 def test_every_part_of_test_long_is_run(checkout, project):
@@ -100,4 +100,4 @@ def test_a_check_that_is_stopped_lets_the_target_clean_up_and_goes_on_there(chec
     assert "| test-kubernetes | passed |" in table and "| test-upgrade | not run |" in table
     checkout.does("test-upgrade", "")
     done, ran = checkout.check()
-    assert (done.returncode, len(ran), ran[0]) == (0, 18, "test-upgrade")
+    assert (done.returncode, len(ran), ran[0]) == (0, 19, "test-upgrade")
