@@ -1,0 +1,134 @@
+"""What `job submit` takes from the submitter, and what it warns of."""
+
+import os
+import subprocess
+
+import pytest
+
+from raftkv.errors import NotAcquired
+
+
+@pytest.fixture
+def with_workers(cluster):
+    """Registers a worker with each of the given resources."""
+    queues = []
+
+    def add(*resources, queue="jobs"):
+        for has in resources:
+            queues.append(cluster.kv.jobs(queue, worker=f"m{len(queues)}:1", resources=has))
+            with pytest.raises(NotAcquired):
+                queues[-1].claim(0)
+
+    yield add
+    for jobs in queues:
+        jobs.close()
+
+
+def test_here_copies_the_directory_the_path_and_the_environment_and_nothing_else(cli, cluster, tmp_path, monkeypatch):
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "home").symlink_to("disk")
+    monkeypatch.chdir(tmp_path / "home")
+    monkeypatch.setattr(
+        os, "environ", {"PWD": str(tmp_path / "home"), "PATH": "/v/bin", "VIRTUAL_ENV": "/v", "KEY": "s"}
+    )
+    assert cli("job", "submit", "--here", "--id", "a", "--env", "SEED=7", "--", "python", "a b.py") == (0, b"a\n", "")
+    job = cluster.kv.jobs("jobs").show("a")
+    assert (job.directory, job.env) == (str(tmp_path / "home"), {"PATH": "/v/bin", "VIRTUAL_ENV": "/v", "SEED": "7"})
+    os.environ["PWD"] = "/"  # as after a program has changed its directory
+    cli("job", "submit", "x", "--here", "--id", "b", "--env", "PATH=/bin")
+    job = cluster.kv.jobs("jobs").show("b")
+    assert (job.directory, job.env["PATH"]) == (str(tmp_path / "disk"), "/bin")
+    assert "exclude each other" in cli("job", "submit", "x", "--here", "--directory", "/").stderr
+
+
+def test_a_cpu_is_not_suggested_for_a_gpu(cli, with_workers):
+    with_workers({"cpu": 2})
+    assert "the nearest one has cpu=2" in cli("job", "submit", "x", "--resources", "gpu=1").stderr
+
+
+def test_a_job_for_job_work_is_told_that_the_queue_has_only_other_workers(cli, with_workers):
+    with_workers({})
+    assert "need a worker of `raftkv job work`" in cli("job", "submit", "x", "--here", "--id", "a").stderr
+    assert b"why: It needs a worker of `raftkv job work`" in cli("job", "show", "a").stdout
+
+
+@pytest.fixture
+def as_user(cli, monkeypatch):
+    def run(account, *words, stdin=b""):
+        monkeypatch.setenv("LOGNAME", account)
+        return cli("job", *words, stdin=stdin)
+
+    return run
+
+
+def test_a_sweep_says_that_it_has_other_lines(as_user, cluster):
+    assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\n").stderr == ""
+    assert as_user("ann", "submit", "--sweep", "lr.2", stdin=b"c\n").stderr == ""
+    assert as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntpyo\nb\n").stderr == ""
+    assert "also has 1 other line " in as_user("ann", "submit", "--sweep", "lr", stdin=b"a\ntypo\nb\n").stderr
+
+
+def test_a_name_that_two_people_have_used_changes_only_the_jobs_of_one(as_user, cluster):
+    def states():
+        return {job.payload: job.state for job in cluster.kv.jobs("jobs").list()}
+
+    as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
+    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"vision\n").stderr
+    code, _, said = as_user("eve", "cancel", "--sweep", "lr")
+    assert (code, "jobs of ann, bob, and none of yours" in said) == (1, True)
+    code, _, said = as_user("bob", "cancel", "--sweep", "lr")
+    assert (code, "jobs of ann, which stay" in said) == (0, True)
+    assert as_user("ann", "remove", "--sweep", "lr").code == 3
+    assert states() == {"speech": "queued", "vision": "cancelled"}
+    assert as_user("eve", "cancel", "--label", "sweep=lr").code == 0
+    assert states() == {"speech": "cancelled", "vision": "cancelled"}
+
+
+def test_the_sweep_of_one_colleague_is_changed_by_its_name(as_user, cluster):
+    as_user("ann", "submit", "--sweep", "lr", stdin=b"speech\n")
+    assert "also has jobs of ann" in as_user("bob", "submit", "--sweep", "lr", stdin=b"speech\n").stderr
+    assert "it is a job of ann" in as_user("bob", "submit", "--sweep", "lr", "--here", stdin=b"speech\n").stderr
+    whose = "raftkv job: sweep 'lr' was submitted by ann"
+    for who, action, states, message in [
+        ("bob", "cancel", ["cancelled"], f"{whose}; `raftkv job retry --sweep lr` runs those without success again\n"),
+        ("bob", "retry", ["queued"], ""),
+        ("ann", "cancel", ["cancelled"], ""),
+        ("bob", "remove", [], f"{whose}\n"),
+    ]:
+        code, _, said = as_user(who, action, "--sweep", "lr")
+        assert (code, said, [job.state for job in cluster.kv.jobs("jobs").list()]) == (0, message, states)
+
+
+def test_the_id_of_a_colleague_and_the_options_of_sbatch_are_named(as_user, cluster):
+    assert [as_user("ann", "submit", "x", "--id", "a").stderr for _ in range(2)] == ["", ""]
+    assert "job a was submitted by ann" in as_user("bob", "submit", "x", "--id", "a").stderr
+    assert "did you mean --resources gpu=1?" in as_user("bob", "submit", "x", "--gpus", "1").stderr
+    assert "job a was submitted by ann; `raftkv job retry a`" in as_user("bob", "cancel", "a").stderr
+    assert "name that with --queue" in as_user("bob", "logs", "b").stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "command"),
+    [
+        ("runs.csv", b"\xef\xbb\xbflr,batch size\r\n0.1,32\r\n", "python train.py --lr 0.1 --batch-size 32"),
+        ("my runs.TSV", b"lr\tseed\n0.1\t7\n", "python train.py --lr 0.1 --seed 7"),
+        ("runs.csv", b'"lr";"seed"\n0,1;7\n', "python train.py --lr 0,1 --seed 7"),
+        ("runs.csv", b"sep=,\nlr,seed\n0.1,7\n", "python train.py --lr 0.1 --seed 7"),
+        ("runs.csv", b",lr\n0,0.1\n", "python train.py --lr 0.1"),
+        ("runs.csv", b"lr\n0.1\n", "python train.py --lr 0.1"),
+    ],
+)
+def test_a_table_is_refused_with_a_command_that_makes_lines_of_it(cli, cluster, tmp_path, name, content, command):
+    (tmp_path / name).write_bytes(content)
+    code, _, said = cli("job", "submit", "--sweep", "lr", str(tmp_path / name))
+    assert (code, cluster.kv.jobs("jobs").list()) == (1, [])
+    advice = said.partition("as with: ")[2].rpartition("|")[0]
+    assert subprocess.run(advice, shell=True, capture_output=True, text=True, check=True).stdout.strip() == command
+
+
+@pytest.mark.parametrize(
+    "content", ["python a.py x,y\npython a.py z,y\n", "train --rates 1,2\n", "./a.sh\n", "make all\n"]
+)
+def test_commands_may_be_in_a_csv_file(cli, cluster, tmp_path, content):
+    (tmp_path / "runs.csv").write_text(content)
+    assert cli("job", "submit", "--sweep", "lr", str(tmp_path / "runs.csv")).code == 0

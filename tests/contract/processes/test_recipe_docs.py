@@ -1,0 +1,37 @@
+"""The snippets of the pages on recipes do what they say: each is run on three members, as it stands there."""
+
+import pytest
+
+import raftkv
+from tests.contract.snippets import run, snippets
+from tests.contract.support import idle_leases
+
+pytestmark = pytest.mark.integration
+
+SNIPPETS = {
+    f"{page} {number}": code
+    for page in ("recipes", "jobs", "pools")
+    for number, code in enumerate(snippets(f"docs/{page}.md"))
+    if not code.startswith("kv = raftkv.Client()")
+}
+SNIPPETS |= {
+    f"reference/jobs {number}": code
+    for number, code in enumerate(snippets("docs/reference/jobs.md"))
+    if code.startswith("with kv.jobs(")  # the others are parts of a program
+}
+
+
+async def test_the_snippet_of_sweeps(healthy, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    (code,) = (code for code in snippets("docs/sweeps.md") if "submit_all" in code)
+    await run(code, {})
+
+
+@pytest.mark.parametrize("name", SNIPPETS)
+async def test_snippet(healthy, name):
+    with raftkv.Client(healthy.endpoints, timeout=10) as kv:
+        await run(SNIPPETS[name], {"raftkv": raftkv, "kv": kv})
+        rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
+        # `reinstate` notes for an hour which failures do not count any more, on leases that nobody renews.
+        notes = {pair.lease for part in ("counted/", "k/") for pair in kv.get_prefix(f"teams/{part}")}
+        assert set(kv.leases()) <= rounds | notes | idle_leases(kv), "everything was given back"
