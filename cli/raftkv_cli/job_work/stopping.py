@@ -4,6 +4,7 @@ A program that handles SIGTERM gets it before its descendants. It may need them 
 needs the workers of its DataLoader: those get the signal last. Or it is a launcher, whose child saves. A launcher may
 pass the signal on, as torchrun does, or only wait, and a second SIGTERM could interrupt the child's checkpoint. So the
 child is suspended for a moment, in which the launcher's signal and the supervisor's merge into one pending signal.
+Where it is not known whether a child or its parent needs the time, each gets half of the grace period.
 A shell is no such program: its children get the signal when it does.
 """
 
@@ -31,6 +32,8 @@ from raftkv_cli.supervision.supervisor import (
 SHELLS: Final = frozenset(["sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "tcsh", "zsh"])
 WORKER_COMMANDS: Final = (b"\0from multiprocessing.", b"/torch_shm_manager\0")
 """Parts of the command lines of the processes that multiprocessing and torch start for a DataLoader."""
+LAUNCHER_WAITS: Final = (b"do_wait", b"pipe_read", b"poll")
+"""Parts of the names of the kernel functions in which a launcher waits for its child, or for the child's output."""
 
 
 class Timing(Enum):
@@ -38,10 +41,15 @@ class Timing(Enum):
 
     SOON = auto()
     """When its handler has had time to pass the signal on. The process is suspended until then."""
+    PASSED_ON = auto()
+    """When its handler passes the signal on. The process is suspended for as long as with SOON, and then is HALFWAY."""
     HALFWAY = auto()
     """After half of the grace period, because it is not known whether the process or its handler needs the time."""
     LAST = auto()
     """Shortly before SIGKILL."""
+
+
+SUSPENDED: Final = (Timing.SOON, Timing.PASSED_ON)
 
 
 class Waiting(NamedTuple):
@@ -73,24 +81,29 @@ class JobSupervisor(Supervisor):
             if self._waiting[handler].timing is not Timing.SOON:
                 self._terminated_at[handler] = lease_clock()
         send_each([each.pid for each in found], signal.SIGCONT)
-        suspend([pid for pid, each in self._waiting.items() if each.timing is Timing.SOON])
+        suspend([pid for pid, each in self._waiting.items() if each.timing in SUSPENDED])
         self._release([each.process for each in self._waiting.values() if not each.handler])
 
     def kill_if_due(self, latest: float = NEVER) -> None:
         """Also sends SIGTERM to the processes that are due."""
         grace, now = self.grace_seconds(latest), lease_clock()
-        delays = {Timing.SOON: reaction_seconds(grace), Timing.HALFWAY: grace / 2, Timing.LAST: NEVER}
+        halfway, soon = grace / 2, reaction_seconds(grace)
+        delays = {Timing.SOON: soon, Timing.PASSED_ON: halfway, Timing.HALFWAY: halfway, Timing.LAST: NEVER}
         due: dict[int, Process] = {}
         for each in self._still_waiting():
             before, handler, timing = self._waiting[each.pid]
             has_parent_got_it = each.parent in due or each.parent in self._terminated_at
+            signalled_at = self._terminated_at.get(handler, NEVER)
             if (
                 each.parent != before.parent
                 or (has_parent_got_it and each.parent != handler)
-                or now >= self._terminated_at.get(handler, NEVER) + delays[timing]
-                or (timing is Timing.SOON and has_pending_sigterm(each.pid))
+                or now >= signalled_at + delays[timing]
+                or (timing in SUSPENDED and has_pending_sigterm(each.pid))
             ):
                 due[each.pid] = each
+            elif timing is Timing.PASSED_ON and now >= signalled_at + soon:
+                self._waiting[each.pid] = Waiting(before, handler, Timing.HALFWAY)
+                send_each([each.pid], signal.SIGCONT)
         self._release([*due.values()])
         super().kill_if_due(latest)
 
@@ -130,10 +143,14 @@ def plan(processes: Sequence[Process]) -> dict[int, Waiting]:
         # timeout(1) and a nested `raftkv lock` pass the signal on to the whole process group of their command.
         if not handler or each.pid in workers or runs_under_timeout(each.pid) or is_held_below(each.pid, handler):
             timing = Timing.LAST
-        elif each.handles_sigterm:
+        elif each.handles_sigterm and each.group != each.session:
             # The kernel sends SIGHUP to a group with a suspended process when the group becomes orphaned. That cannot
             # happen to the first group of a session.
-            timing = Timing.SOON if each.group == each.session else Timing.HALFWAY
+            timing = Timing.HALFWAY
+        elif each.handles_sigterm:
+            # A handler that does not wait may be a script that needs this helper while it saves.
+            is_waiting = any(part in read_file(handler, "wchan") for part in LAUNCHER_WAITS)
+            timing = Timing.SOON if is_waiting else Timing.PASSED_ON
         else:
             timing = Timing.HALFWAY if each.pid in awaited else Timing.LAST
         planned[each.pid] = Waiting(each, handler, timing)

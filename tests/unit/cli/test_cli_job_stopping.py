@@ -100,7 +100,8 @@ def start(tmp_path, monkeypatch):
     [
         "popen().wait()",
         "popen(stdout=subprocess.PIPE).stdout.read()",
-        "popen(start_new_session=True)",
+        "popen(stdout=subprocess.PIPE, stderr=subprocess.PIPE).communicate()",
+        "popen(start_new_session=True).wait()",
         "subprocess.run(f'{sys.executable} program.py \"child()\"; true', shell=True)",
         "process('fork').join()",
         "process('spawn').join()",
@@ -114,9 +115,17 @@ def test_the_child_of_a_launcher_that_only_waits_has_nearly_all_of_the_grace(sta
     assert [job.signals_at(seconds) for seconds in (2, 3)] == [1, 1]
 
 
+@pytest.mark.parametrize("line", ["popen()", "popen(start_new_session=True)", "popen().wait(600)"])
+def test_a_script_and_its_helper_or_a_launcher_that_polls_and_its_child_have_half_of_the_grace_each(start, line):
+    job = start(f"handle(); {line}")
+    job.stop()
+    assert [job.signals_at(seconds) for seconds in (2, 49, 50, 99)] == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize("wait", ["made.wait()", "time.sleep(600)"])
 @pytest.mark.parametrize(("options", "send"), [("", "os.kill"), ("start_new_session=True", "os.killpg")])
-def test_the_child_of_a_launcher_that_passes_the_signal_on_gets_it_once(start, options, send):
-    job = start(f"handle(lambda: {send}(made.pid, 15)); made = popen({options}); made.wait()")
+def test_the_child_of_a_launcher_that_passes_the_signal_on_gets_it_once(start, options, send, wait):
+    job = start(f"handle(lambda: {send}(made.pid, 15)); made = popen({options}); {wait}")
     job.stop()
     assert [job.signals_at(seconds) for seconds in (0, 2, 50, 99)] == [1, 1, 1, 1]
 
