@@ -30,6 +30,7 @@ from raftkv.server.metrics.work_metrics import QueueGauges
 from raftkv.server.protocols.budgets.answers import AnswerBudget
 from raftkv.server.protocols.client_port import HTTP2, ClientPort, Refusal, build_health_port
 from raftkv.server.protocols.http.auth import make_authorizer
+from raftkv.server.protocols.http.cors import BrowserPolicy
 from raftkv.server.protocols.http.server import build_http_server
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.server.replica.no_store import NoStore
@@ -80,7 +81,7 @@ class Server:
         member.service.hold_back_large_answers(answer_budget.has_room)
         etcd_server = build_etcd_server(self.api, answer_budget)
         self.client_port = self._build_client_port(etcd_server, answer_budget)
-        self._health_port = build_health_port(self.view, self.metrics_text, config.limits)
+        self._health_port = build_health_port(self.view, self.metrics_text, config.limits, BrowserPolicy.of(config))
 
         self._queue_gauges = QueueGauges(self.api, self._is_leading)
         calls = None if etcd_server is None else etcd_server.calls
@@ -157,6 +158,7 @@ class Server:
         """The client port with the handlers of all protocols. It does not listen yet."""
         api, config = self.api, self.member.config
         buffers = RequestBuffers(config.limits, answer_budget=answer_budget)
+        browsers = BrowserPolicy.of(config, has_users=lambda: api.service.access.is_on)
         gateway = grpc_server = None
         if etcd_server is not None:
             from raftkv.server.protocols.etcd.gateway.gateway import Gateway
@@ -164,7 +166,7 @@ class Server:
             from raftkv.server.protocols.etcd.grpc.server import GrpcServer
             from raftkv.server.protocols.etcd.services import GATEWAY
 
-            gateway = Gateway(etcd_server, GATEWAY)
+            gateway = Gateway(etcd_server, GATEWAY, browsers)
             keepalive = KeepaliveParams(
                 config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
             )
@@ -180,6 +182,7 @@ class Server:
             budget=buffers.budget,
             # A JSON request may be larger than a native one, because base64 turns three bytes into four.
             request_bytes_max=lambda: 2 * (api.limits.frame_bytes_max + MIB),
+            browsers=browsers,
         )
         port = ClientPort(
             lambda: NativeConnection(api, buffers),

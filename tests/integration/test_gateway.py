@@ -20,6 +20,7 @@ from tests.differential.real import Etcd, binary
 pytestmark = pytest.mark.integration
 
 CALL_SECONDS_MAX = 20.0
+AS_ETCD = {"RAFTKV_CORS": "*"}  # etcd's default
 COMPARED_HEADERS = (
     "Content-Type",
     "Grpc-Metadata-Content-Type",
@@ -207,7 +208,7 @@ def comparable(answer: tuple[int, dict[str, str], str], *, with_text: bool) -> A
 
 
 def test_the_same_requests_as_etcd(etcd, make_cluster):
-    ours = Http(make_cluster(size=1).start().nodes[0].client_endpoint)
+    ours = Http(make_cluster(AS_ETCD, size=1).start().nodes[0].client_endpoint)
     for path, body, with_text in PROBES:
         expected = comparable(etcd.ask(path, body), with_text=with_text)
         assert comparable(ours.ask(path, body), with_text=with_text) == expected, (path, body[:200])
@@ -222,7 +223,7 @@ def test_the_same_requests_as_etcd(etcd, make_cluster):
 
 
 def test_watches_as_etcd_tells_them(etcd, make_cluster):
-    endpoint = make_cluster(size=1).start().nodes[0].client_endpoint
+    endpoint = make_cluster(AS_ETCD, size=1).start().nodes[0].client_endpoint
     told = []
     ours = Http(endpoint)
     for end in (etcd, ours):

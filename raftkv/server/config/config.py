@@ -47,6 +47,8 @@ class DaemonConfig:
     advertise: str
     advertise_peer: str
     listen_metrics: tuple[str, ...]  # empty when it was not given
+    cors: tuple[str, ...]  # The origins of web pages that may send requests, or "*".
+    host_whitelist: tuple[str, ...]  # The further host names that browsers may use, or "*".
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
     join: tuple[str, ...]  # The client addresses of the cluster to join; empty without --join.
     found_without: tuple[str, ...]  # The cluster is bootstrapped without waiting for these initial members.
@@ -243,7 +245,7 @@ def _fill_advertised(values: dict[str, Any], given: Mapping[str, _Given]) -> Non
         setting = BY_NAME[name]
         if values[name] is None:
             # Prefer a non-loopback address. A client on another machine would reach its own host through loopback.
-            address = min(values[listen], key=_is_loopback)
+            address = min(values[listen], key=is_loopback)
             if _is_wildcard(address):
                 raise ConfigError(
                     f"{setting.flag}: is required (or {setting.variable}) because {BY_NAME[listen].flag} is the"
@@ -314,7 +316,8 @@ def _is_wildcard(address: str) -> bool:
         return host in ("0", "*")  # other names of the wildcard address
 
 
-def _is_loopback(address: str) -> bool:
+def is_loopback(address: str) -> bool:
+    """Whether only this machine can reach HOST:PORT. Names are not resolved."""
     import ipaddress  # imported here to keep the command line fast
 
     host = split_address(address)[0]

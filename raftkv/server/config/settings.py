@@ -23,6 +23,10 @@ NUMBER_MAX: Final = 2**62
 
 _SIZE: Final = re.compile(r"([0-9]+) ?(B|KiB|MiB|GiB)?")
 _SIZE_UNITS: Final = {"B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, None: 1}
+_HOST: Final = r"([a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\])"
+_HOST_AND_PORT: Final = re.compile(rf"{_HOST}(?::[0-9]{{1,5}})?")
+_ORIGIN: Final = re.compile(rf"([a-z][a-z0-9+.-]*)://{_HOST}(?::([0-9]{{1,5}}))?/?")
+_DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 _TRUE: Final = frozenset({"true", "yes", "on", "1"})
 _FALSE: Final = frozenset({"false", "no", "off", "0"})
 
@@ -133,6 +137,39 @@ def read_names(raw: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys(texts))
 
 
+def read_origins(raw: Any) -> tuple[str, ...]:
+    """Parse `*` or origins of web pages, and write them as browsers do: in lower case, and without a default port."""
+
+    def read(text: str) -> str:
+        found = _ORIGIN.fullmatch(text)
+        if found is None:
+            raise ValueError("must be * or origins without a path, like https://app.example,http://localhost:3000")
+        scheme, host, port = found.groups()
+        return f"{scheme}://{host}" if port in (None, _DEFAULT_PORTS.get(scheme)) else f"{scheme}://{host}:{port}"
+
+    return tuple(text if text == "*" else read(text) for text in _lowered_items(raw))
+
+
+def read_hosts(raw: Any) -> tuple[str, ...]:
+    """Parse `*` or host names. A port after a name is dropped."""
+
+    def read(text: str) -> str:
+        found = _HOST_AND_PORT.fullmatch(f"[{text}]" if text.count(":") > 1 and "[" not in text else text)
+        if found is None:
+            raise ValueError("must be * or whole host names, like raftkv.example,kv.example")
+        return found[1]
+
+    return tuple(text if text == "*" else read(text) for text in _lowered_items(raw))
+
+
+def _lowered_items(raw: Any) -> list[str]:
+    """The items of the text A,B or of a list in the TOML file, in lower case. Empty items are left out."""
+    texts = raw.split(",") if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
+        raise ValueError("must be a text with commas between its items, or a list of texts")
+    return [text.strip().lower() for text in texts if text.strip()]
+
+
 def read_members(raw: Any) -> Mapping[str, str]:
     """Parse member names and addresses, given as the text n1=HOST:PORT,n2=HOST:PORT or as a table in the TOML file."""
     if isinstance(raw, str):
@@ -234,6 +271,8 @@ class OneOf:
 _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_name: "NAME",
     read_names: "NAME,...",
+    read_origins: "ORIGIN,...",
+    read_hosts: "HOST,...",
     read_path: "FILE",
     read_address: "HOST:PORT",
     read_addresses: "HOST:PORT,...",
@@ -274,6 +313,20 @@ _OWN: Final = (
         read_addresses,
         (),
         "further addresses with only health checks and metrics, over plain HTTP and without a login",
+    ),
+    Setting(
+        "cors",
+        read_origins,
+        (),
+        "origins of web pages that may use the JSON gateway, like https://app.example, or * for all; "
+        "requests of other pages are refused",
+    ),
+    Setting(
+        "host_whitelist",
+        read_hosts,
+        (),
+        "further host names under which browsers may reach this member without users and TLS, or * for all; "
+        "IP addresses, localhost and the member's own names are always allowed",
     ),
     Setting(
         "initial_cluster",

@@ -21,6 +21,7 @@ from raftkv.common.units import Milliseconds
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, BufferingConnection
+from raftkv.server.protocols.http.cors import DEFAULT_POLICY, BrowserPolicy
 from raftkv.server.protocols.http.server import HttpServer, build_health_server, refusal_bytes
 from raftkv.server.support.logs import LogLimiter
 from raftkv.server.transport.addresses import remote_host
@@ -370,8 +371,10 @@ def refuse(protocol: str, error: RaftKVError) -> Refusal:
     return Refusal(refusal_bytes(error))
 
 
-def build_health_port(view: MemberStatusView, metrics_text: Callable[[], bytes], limits: Limits) -> ClientPort:
+def build_health_port(
+    view: MemberStatusView, metrics_text: Callable[[], bytes], limits: Limits, browsers: BrowserPolicy = DEFAULT_POLICY
+) -> ClientPort:
     """The port for health checks and metrics alone: plain HTTP without a login."""
     refusal = InvalidRequest("this port serves only health checks and metrics over HTTP")
     few = replace(limits, client_connections_max=HEALTH_CONNECTIONS_MAX)
-    return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view, metrics_text), few)
+    return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view, metrics_text, browsers), few)

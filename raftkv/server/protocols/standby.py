@@ -12,6 +12,7 @@ from raftkv.errors import Unreachable
 from raftkv.server.config.config import DaemonConfig
 from raftkv.server.host.systemd import notify
 from raftkv.server.protocols.client_port import HTTP2, NATIVE, ClientPort, Refusal, refuse
+from raftkv.server.protocols.http.cors import BrowserPolicy
 from raftkv.server.protocols.http.server import build_standby_server
 from raftkv.server.transport.tls import TlsContexts
 
@@ -56,7 +57,7 @@ class Standby:
     def _new_port(self, tls: TlsContexts | None) -> ClientPort:
         port = ClientPort(
             lambda: refuse(NATIVE, Unreachable(self._reason)),
-            build_standby_server(lambda: self._reason),
+            build_standby_server(lambda: self._reason, BrowserPolicy.of(self._config)),
             self._config.limits,
             tls=tls,
         )

@@ -22,6 +22,7 @@ def both_servers() -> Iterator[Both]:
         if ours.kind != ETCD:
             for node in ours.nodes:
                 node.environment["RAFTKV_LIMITS_LOGIN_REFUSAL_MS"] = "1"
+                node.environment["RAFTKV_CORS"] = "*"  # etcd's default
         real.start()
         ours.start()
         yield Both(real, ours)

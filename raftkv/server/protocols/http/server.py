@@ -10,8 +10,7 @@
 | /console/..., /api/v1/... | the files of the console and its JSON routes (server/console) |
 | /v3/... | the JSON gateway of the etcd API |
 
-Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another
-origin cannot send one without a CORS preflight.
+Errors are JSON, never a traceback. Before any route of any port, `_new_server` refuses foreign web pages (cors.py).
 """
 
 import asyncio
@@ -30,7 +29,7 @@ from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVEr
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.protocols.budgets.buffers import BufferBudget, BufferingConnection
 from raftkv.server.protocols.http.auth import Authorizer
-from raftkv.server.protocols.http.cors import SERVER, is_preflight, with_cors
+from raftkv.server.protocols.http.cors import DEFAULT_POLICY, SERVER, BrowserPolicy, is_preflight
 from raftkv.server.protocols.http.health_checks import health, livez, readyz, single_check, version
 from raftkv.server.protocols.http.json_body import BODY_BYTES_MAX, read_json
 from raftkv.server.protocols.http.received_bytes import ReceivedBytes, received_by
@@ -38,7 +37,7 @@ from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.etcd.statuses import UNAVAILABLE
+from raftkv.wire.etcd.statuses import PERMISSION_DENIED, UNAVAILABLE
 from raftkv.wire.etcd.versions import GATEWAY_PREFIXES
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import MEMBERS, STATUS
@@ -86,6 +85,7 @@ def build_http_server(
     console: HttpHandler | None = None,
     budget: BufferBudget | None = None,
     request_bytes_max: Callable[[], int] = lambda: BODY_BYTES_MAX,
+    browsers: BrowserPolicy = DEFAULT_POLICY,
 ) -> "HttpServer":
     """The factory of HTTP connections for server/protocols/client_port.py. Needs a running event loop.
 
@@ -93,6 +93,11 @@ def build_http_server(
     `budget` counts the received bytes that are not processed yet; `request_bytes_max()` is the largest body.
     """
     pages = _pages(metrics_text)
+
+    def with_cors(request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
+        if not response.prepared:
+            response.headers.update(browsers.headers(request))
+        return response
 
     async def answer_request(request: web.BaseRequest) -> web.StreamResponse:
         if is_preflight(request):
@@ -142,10 +147,12 @@ def build_http_server(
             return await _post_members(request, change_members, caller)
         return await page(view, request)
 
-    return _new_server(answer_request, budget, request_bytes_max)
+    return _new_server(answer_request, browsers, budget, request_bytes_max)
 
 
-def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes]) -> "HttpServer":
+def build_health_server(
+    view: MemberStatusView, metrics_text: Callable[[], bytes], browsers: BrowserPolicy
+) -> "HttpServer":
     """A server with only health checks and metrics, for a port without TLS and login. Needs a running event loop."""
     pages = _pages(metrics_text)
 
@@ -157,10 +164,10 @@ def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes
             return _wrong_method(request, ALLOWED_METHODS)
         return await page(view, request)
 
-    return _new_server(handle, None, lambda: 0)
+    return _new_server(handle, browsers, None, lambda: 0)
 
 
-def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
+def build_standby_server(reason: Callable[[], str], browsers: BrowserPolicy = DEFAULT_POLICY) -> "HttpServer":
     """The server of a process that runs no member. It passes /livez and refuses everything else.
 
     Needs a running event loop.
@@ -178,11 +185,12 @@ def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
             return _json({"error": reason(), "code": UNAVAILABLE, "message": reason()}, 503)
         return error_response(503, "unreachable", reason())
 
-    return _new_server(handle, None, lambda: BODY_BYTES_MAX)
+    return _new_server(handle, browsers, None, lambda: BODY_BYTES_MAX)
 
 
 def _new_server(
     answer_request: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+    browsers: BrowserPolicy,
     budget: BufferBudget | None,
     request_bytes_max: Callable[[], int],
 ) -> "HttpServer":
@@ -193,7 +201,8 @@ def _new_server(
         await asyncio.sleep(0)
         received = received_by(request)
         try:
-            answer = await answer_request(request)
+            reason = browsers.refusal(request)
+            answer = await answer_request(request) if reason is None else _forbidden(request, reason)
             if received is not None and received.refusal is not None:
                 answer.force_close()  # The connection cannot be reused, because the rest of the body is not read.
             return answer
@@ -219,6 +228,16 @@ def _new_server(
 def error_response(status: int, code: str, message: str) -> web.Response:
     """An error as JSON. `code` is like the codes in raftkv/errors."""
     return _json({"code": code, "message": message}, status)
+
+
+def _forbidden(request: web.BaseRequest, reason: str) -> web.Response:
+    """The refusal of a web page's request. Clients of etcd's gateway expect a numeric gRPC status."""
+    if request.path.startswith(GATEWAY_PREFIXES):
+        response = _json({"error": reason, "code": PERMISSION_DENIED, "message": reason}, 403)
+    else:
+        response = _refusal(PermissionDenied(reason), 403)
+    response.headers.update({**SERVER, "X-Content-Type-Options": "nosniff"})
+    return response
 
 
 def _wrong_method(request: web.BaseRequest, allowed: tuple[str, ...]) -> web.Response:

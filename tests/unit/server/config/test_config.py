@@ -76,6 +76,8 @@ def test_defaults(tmp_path: Path) -> None:
         grpc_keepalive_ms_min=5_000,
         allow_insecure_peers=False,
         listen_metrics=(),
+        cors=(),
+        host_whitelist=(),
         self_repair=True,
         priority=0,
         limits=DEFAULT_LIMITS,

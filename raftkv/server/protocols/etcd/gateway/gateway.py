@@ -22,6 +22,7 @@ from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
 from raftkv.server.protocols.etcd.translate.json_out import range_part, write_message, write_range
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange
 from raftkv.server.protocols.etcd.translate.methods import Method
+from raftkv.server.protocols.http.cors import DEFAULT_POLICY, BrowserPolicy
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address, split_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, Status
@@ -34,8 +35,11 @@ Answer: TypeAlias = Message | LongRange | Status
 class Gateway:
     """Serves the JSON calls of all HTTP connections of one member. It is the ResponseWriter of its batcher."""
 
-    def __init__(self, server: EtcdServer, table: Mapping[str, Method | Procedure]) -> None:
-        """`table` maps each URL path, without the prefix /v3, to its method."""
+    def __init__(
+        self, server: EtcdServer, table: Mapping[str, Method | Procedure], browsers: BrowserPolicy = DEFAULT_POLICY
+    ) -> None:
+        """`table` maps each URL path, without the prefix /v3, to its method. `browsers` has the headers of streams."""
+        self._browsers = browsers
         self.server = server
         self._table = table
         self._batcher = CommandBatcher(server, self, encode_part=range_part)
@@ -57,7 +61,7 @@ class Gateway:
         if request.method != "POST":
             return http.plain_response(405, "Method Not Allowed")
         if isinstance(procedure, Procedure) and (procedure.client_streaming or procedure.server_streaming):
-            return await streams.serve(self.server, procedure, request)
+            return await streams.serve(self.server, procedure, request, self._browsers.headers(request))
         try:
             metadata, timeout_ms = http.metadata_of(request.headers), http.timeout_of(request.headers)
             message = await http.read_request(request, procedure.request, self.server.api.limits)

@@ -21,7 +21,7 @@ from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
 from raftkv.server.protocols.etcd.translate.json_in import BadJson, MessageStream
 from raftkv.server.protocols.etcd.translate.json_out import write_message
 from raftkv.server.protocols.etcd.translate.methods import Method
-from raftkv.server.protocols.http.cors import CORS_HEADERS, SERVER
+from raftkv.server.protocols.http.cors import SERVER
 from raftkv.server.protocols.http.received_bytes import check_received, received_by, release_received
 from raftkv.server.transport.addresses import remote_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, Status, status_of
@@ -121,8 +121,10 @@ class StreamCall:
             self.handler.on_writable()
 
 
-async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseRequest) -> web.StreamResponse:
-    """Serve a stream over plain HTTP."""
+async def serve(
+    server: EtcdServer, procedure: Procedure, request: web.BaseRequest, headers: Mapping[str, str]
+) -> web.StreamResponse:
+    """Serve a stream over plain HTTP. `headers` are added to the response."""
     metadata, only_message = http.metadata_of(request.headers), None
     try:
         timeout_ms = http.timeout_of(request.headers)
@@ -144,7 +146,7 @@ async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseReque
         asyncio.get_running_loop().call_later(timeout_ms / 1000, call.abort, DEADLINE_PASSED) if timeout_ms else None
     )
     try:
-        return await _write(request, call)
+        return await _write(request, call, headers)
     finally:
         call.abort()
         if timer is not None:
@@ -153,27 +155,26 @@ async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseReque
             reader.cancel()
 
 
-async def _write(request: web.BaseRequest, call: StreamCall) -> web.StreamResponse:
+async def _write(request: web.BaseRequest, call: StreamCall, headers: Mapping[str, str]) -> web.StreamResponse:
     response: web.StreamResponse | None = None
     while lines := await call.wait():
         if response is None:
-            response = await _start_response(request)
+            response = await _start_response(request, {**http.JSON_HEADERS, **headers})
         for line in lines:  # some clients parse each HTTP chunk as one message
             await response.write(f"{line}\n".encode())
         call.on_sent()
     if response is None:
         if call.status is not None:
             return http.error_response(call.status)
-        response = await _start_response(request, is_empty=True)
+        response = await _start_response(request, {"Content-Type": http.JSON_HEADERS["Content-Type"], **headers})
     elif call.status is not None:
         await response.write(f"{http.error_line(call.status)}\n".encode())
     await response.write_eof()
     return response
 
 
-async def _start_response(request: web.BaseRequest, *, is_empty: bool = False) -> web.StreamResponse:
-    headers = {"Content-Type": http.JSON_HEADERS["Content-Type"]} if is_empty else http.JSON_HEADERS
-    response = web.StreamResponse(headers={**headers, **CORS_HEADERS, **SERVER})
+async def _start_response(request: web.BaseRequest, headers: Mapping[str, str]) -> web.StreamResponse:
+    response = web.StreamResponse(headers=headers)
     if request.version >= HttpVersion11:
         response.enable_chunked_encoding()
     await response.prepare(request)

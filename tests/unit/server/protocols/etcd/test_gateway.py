@@ -16,6 +16,7 @@ from raftkv.server.protocols.etcd.gateway.gateway import Gateway
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.server import EtcdServer, Procedure, token_of
 from raftkv.server.protocols.etcd.services import GATEWAY
+from raftkv.server.protocols.http.cors import BrowserPolicy
 from raftkv.server.protocols.http.server import build_http_server
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import ANONYMOUS, Caller
@@ -80,9 +81,9 @@ class Here:
         async def judge(command: Any, authorization: str | None) -> None:
             return None
 
-        self._http = build_http_server(
-            view, lambda: b"", change_members, judge, gateway=Gateway(self.server, self.table)
-        )
+        as_etcd = BrowserPolicy(origins=frozenset({"*"}))
+        gateway = Gateway(self.server, self.table, as_etcd)
+        self._http = build_http_server(view, lambda: b"", change_members, judge, gateway=gateway, browsers=as_etcd)
         self._server = await asyncio.get_running_loop().create_server(self._http, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
@@ -338,7 +339,7 @@ def test_expect_100_continue_is_answered(run: Run) -> None:
     here(run, scenario)
 
 
-def test_pages_of_other_origins_may_ask_but_not_change_the_members(run: Run) -> None:
+def test_pages_of_allowed_origins_may_ask_but_not_change_the_members(run: Run) -> None:
     async def scenario(gateway: Here) -> None:
         for path, origin in (("/v3/kv/put", "*"), ("/nowhere", "*"), ("/members", None)):
             answer = await gateway.open(path, method="OPTIONS")
