@@ -16,6 +16,7 @@ from raftkv.common.limits import Limits
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.pools import commands
+from raftkv.server.store.steps import Steps
 from raftkv.server.store.store import Store
 from raftkv.wire import pools as wire
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, LIMITS_SET, OK, PUT, encode_batch
@@ -32,6 +33,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "no-machines": {"counted": True},
     "everything": {"tenants": 1_000, "quota": 16, "share": True, "several": True, "unlike": True, "avoid": True},
 }
+
+
+def no_grants(*_: Any) -> Steps[list[Any]]:
+    yield from ()
+    return []
 
 
 class Fleet:
@@ -59,11 +65,11 @@ class Fleet:
             self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], machines=dict(fleet), capacity=total))
         if scenario.get("share") and has_teams:
             self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], share=True, tenant_weights={"t1": 3}))
-        with patch.object(commands, "choose_grants", lambda *_: []):  # one decision for all fills the pool faster
+        with patch.object(commands, "choose_grants", no_grants):  # one decision for all fills the pool faster
             for _ in range((8 if scenario.get("small") else 3) * machines):
                 self.apply(self.request())
         self.apply(self.request())
-        with patch.object(commands, "choose_grants", lambda *_: []):
+        with patch.object(commands, "choose_grants", no_grants):
             while len(self.pools.requests.waiting) < waiting:
                 self.apply(self.request())
         self.apply(self.request())

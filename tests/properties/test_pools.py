@@ -16,7 +16,7 @@ from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.pools.model import Pool, Request, weight_milli
 from raftkv.server.store.pools.requests import Requests, deadlines_ms
-from raftkv.server.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE, choose_grants
+from raftkv.server.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, encode_batch
 from raftkv.wire.pools import (
@@ -36,6 +36,7 @@ from raftkv.wire.pools import (
 from raftkv.wire.versions import FIRST_FORMAT
 from tests.properties.pool_rules import Rules
 from tests.unit.server.store.stores import LIMITS, delete, put, ranged
+from tests.unit.server.store.test_pool_schedule import grants_of
 
 pytestmark = pytest.mark.slow
 
@@ -280,4 +281,4 @@ def test_the_quick_decision_is_the_plain_one(rows: list[Any], chosen: list[Any],
         requests.set(made)
     now_ms += len(rows)
     plain = Rules(pools, list(requests.values()), now_ms, has_teams=False).granted
-    assert [(one.id, one.machines) for one in choose_grants(requests, now_ms, FIRST_FORMAT)] == list(plain.items())
+    assert [(one.id, one.machines) for one in grants_of(requests, now_ms, FIRST_FORMAT)] == list(plain.items())

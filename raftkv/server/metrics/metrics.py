@@ -218,7 +218,10 @@ def _shows_names(member: Member) -> bool:
 
 def _add_work(scrape: Scrape, member: Member, queues: QueueGauges) -> None:
     if member.service.no_store is None:
-        lines = member.storage.store.pools.requests.lines
+        store = member.storage.store
+        # Between the steps of a decision, the pools count grants that are not made yet. This scrape then has no pools.
+        is_deciding = store.is_applying and store.pools.requests.pace.done
+        lines = {} if is_deciding else store.pools.requests.lines
         queues.add_to(scrape, shows_names=_shows_names(member))
         add_pools(scrape, list(lines.values()) if queues.is_leading() else [], shows_names=_shows_names(member))
 

@@ -14,7 +14,8 @@ from raftkv.common.units import Index, Milliseconds
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
 from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
 from raftkv.server.replica.ports import StateMachine
-from raftkv.server.store.pools.reads import QueueCursor
+from raftkv.server.store.mvcc.txn_cursor import TxnCursor
+from raftkv.server.store.pools.reads import QueueCursor, listing_bytes
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
@@ -342,7 +343,8 @@ class ReadExecutor:
         `steps` limits how often a range read advances its cursor.
         """
         group = unfinished.group
-        is_admitted = unfinished.is_held_back or unfinished.cursor is not None
+        # A range that has begun may finish, because its size is limited. That of a pool's listing is not.
+        is_admitted = unfinished.is_held_back or isinstance(unfinished.cursor, Cursor)
         answers: list[Answer] = []
         size_bytes = 0
         takes_answers = group.sink.takes_answers
@@ -437,11 +439,13 @@ class ReadExecutor:
 
 
 def _size_of(command: Command, answer: Answer) -> int:
-    """The approximate size of an answer in bytes. It is 0 except for GET, LEASES, RANGE and READ_TXN."""
+    """The approximate size of an answer in bytes. It is 0 for reads whose answers are always small."""
     if answer[0] == FAILED:
         return 0
     if command[0] == GET:
         return 0 if answer[2] is None else len(answer[2][5])
+    if command[0] in POOL_READS:
+        return listing_bytes(answer)
     if command[0] == LEASES:
         return 9 * len(answer[2])
     if command[0] == RANGE:

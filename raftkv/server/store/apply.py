@@ -85,7 +85,7 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
     """
     state.clock_ms = max(state.clock_ms, time_ms)
     pools = state.pools
-    pools.seen = 0
+    pools.seen = pools.requests.pace.done = 0
     answers: list[list[Answer]] = []
     stats = state.mvcc.stats
     txns_before = stats.txns
@@ -97,7 +97,8 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
             yield
         answers += [(yield from _apply_group(state, group))]
     if pools.requests.by_id or pools.dirty:
-        schedule_pools(state)  # If this entry freed capacity in a resource pool, grant it to waiting requests.
+        # If this entry freed capacity in a resource pool, grant it to waiting requests.
+        yield from schedule_pools(state)
     return answers
 
 

@@ -3,6 +3,8 @@
 Resources that an entry frees are granted again in the same entry. All grants of one scheduler run share one revision.
 The scheduler uses only replicated time, which is the time recorded in log entries. POOL_TICK only advances that time.
 `schedule_pools` handles a deadline in the first entry that reaches it, whether or not that entry is a POOL_TICK.
+
+One command can grant or drop thousands of requests, so all of them run in steps (steps.py).
 """
 
 import json
@@ -25,6 +27,7 @@ from raftkv.errors.base import how_to_raise
 from raftkv.server.store.mvcc.records import create_revision_of
 from raftkv.server.store.pools.model import Amounts, Pool, Request, grace_ms, settings_of
 from raftkv.server.store.pools.schedule import choose_grants
+from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.pool_changes import changed_settings
 from raftkv.wire.pools import (
@@ -51,7 +54,7 @@ if TYPE_CHECKING:
     from raftkv.server.store.state import State
 
 
-def set_pool(state: "State", command: Command) -> Answer:
+def set_pool(state: "State", command: Command) -> Steps[Answer]:
     """POOL_SET and POOL_SET_MACHINES.
 
     If the new capacity is below the amount in use, grants are kept, but there are no new ones until there is room.
@@ -62,14 +65,14 @@ def set_pool(state: "State", command: Command) -> Answer:
     pool = _pool_to_set(state, name, flags)
     if machines:
         most = MACHINES_MAX if state.cluster.format >= TEAMS_FORMAT else FIRST_MACHINES_MAX
-        pool = _with_machines(state, name, pool, {**pool.machines, **machines[0]}, most)
+        pool = yield from _with_machines(state, name, pool, {**pool.machines, **machines[0]}, most)
     elif pool.machines and "capacity" in settings:
         raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
     state.pools.set_pool(name, replace(pool, **settings))
-    return [OK, schedule_pools(state)]
+    return [OK, (yield from schedule_pools(state))]
 
 
-def configure_pool(state: "State", command: Command) -> Answer:
+def configure_pool(state: "State", command: Command) -> Steps[Answer]:
     """POOL_CONFIGURE: change some settings of a pool.
 
     Unlike `set_pool`, it can change single entries of a setting, such as one tenant's quota, and keep the others.
@@ -79,10 +82,10 @@ def configure_pool(state: "State", command: Command) -> Answer:
     pool = _pool_to_set(state, name, flags)
     settings = changed_settings(name, settings_of(pool), changes, replace=bool(flags & REPLACE))
     if "machines" in settings:
-        pool = _with_machines(state, name, pool, settings.pop("machines"), MACHINES_MAX)
+        pool = yield from _with_machines(state, name, pool, settings.pop("machines"), MACHINES_MAX)
     state.upgrade_format(TEAMS_FORMAT)
     state.pools.set_pool(name, replace(pool, **settings))
-    return [OK, schedule_pools(state)]
+    return [OK, (yield from schedule_pools(state))]
 
 
 def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
@@ -104,14 +107,14 @@ def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
     return pool
 
 
-def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amounts | None], most: int) -> Pool:
+def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amounts | None], most: int) -> Steps[Pool]:
     """A copy of the pool with the machines in `listed`. An entry whose value is None is left out.
 
     Raises PoolBusy or InvalidRequest.
     """
     pools = state.pools
     if not pool.machines:
-        pools.sync(state.mvcc.events)
+        yield from pools.sync(state.mvcc.events)
         if any(name in request.demand for request in pools.requests.granted.values()):
             raise PoolBusy(f"pool {name!r} has grants without a machine: set its machines when they have ended")
     machines = {each: amounts for each, amounts in listed.items() if amounts is not None}
@@ -124,22 +127,22 @@ def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amou
     return replace(pool, machines=machines, capacity=capacity)
 
 
-def delete_pool(state: "State", command: Command) -> Answer:
+def delete_pool(state: "State", command: Command) -> Steps[Answer]:
     """POOL_DELETE: delete a pool."""
     validate(command, state.cluster.settings)
     name = command[2]
     pools = state.pools
     if name not in pools.pools:
         raise PoolNotFound(f"there is no pool {name!r}")
-    pools.sync(state.mvcc.events)
+    yield from pools.sync(state.mvcc.events)
     users = sorted(request.id for request in pools.requests.values() if name in request.demand)
     if users:
         raise PoolBusy(f"{len(users)} requests use or wait for pool {name!r}, for example {users[0]!r}")
     pools.set_pool(name, None)
-    return [OK, schedule_pools(state)]
+    return [OK, (yield from schedule_pools(state))]
 
 
-def request_grant(state: "State", command: Command) -> Answer:
+def request_grant(state: "State", command: Command) -> Steps[Answer]:
     """POOL_REQUEST and POOL_ASK.
 
     If the same request exists already, the answer is its current state. POOL_ASK also changes its options.
@@ -147,7 +150,7 @@ def request_grant(state: "State", command: Command) -> Answer:
     validate(command, state.cluster.settings)
     _, _, request_id, lease, _, _ = command
     pools = state.pools
-    pools.sync(state.mvcc.events)
+    yield from pools.sync(state.mvcc.events)
     request = _request_of(state, command)
     known = pools.requests.get(request_id)
     restarts = command[5].get("restart", False)
@@ -161,7 +164,7 @@ def request_grant(state: "State", command: Command) -> Answer:
                 "class: all pools share the ids, use another one"
             )
         if command[0] != POOL_REQUEST:
-            return _change_request(state, known, request, restarts)
+            return (yield from _change_request(state, known, request, restarts))
         return _granted(state.mvcc.revision, known)
     requests_max = state.cluster.settings.pool_requests_max
     if len(pools.requests) >= requests_max:
@@ -171,12 +174,13 @@ def request_grant(state: "State", command: Command) -> Answer:
         )
     state.mvcc.leases.check(lease, request_key(request_id))
     pools.set_request(request)
-    return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
+    revision = yield from schedule_pools(state, new_id=request_id)
+    return _granted(revision, pools.requests[request_id])
 
 
-def ask_extended(state: "State", command: Command) -> Answer:
+def ask_extended(state: "State", command: Command) -> Steps[Answer]:
     """POOL_ASK_EXTENDED: like POOL_ASK, but it also raises the store's format version to TEAMS_FORMAT."""
-    answer = request_grant(state, command)
+    answer = yield from request_grant(state, command)
     state.upgrade_format(TEAMS_FORMAT)
     return answer
 
@@ -189,12 +193,12 @@ def _granted(revision: Revision, request: Request | None) -> Answer:
     return [OK, revision, request.token, *([request.machines] if request.machines else [])]
 
 
-def _change_request(state: "State", known: Request, later: Request, restarts: bool) -> Answer:
+def _change_request(state: "State", known: Request, later: Request, restarts: bool) -> Steps[Answer]:
     changed = replace(known, granted_ms=state.clock_ms) if restarts else known.changed_to(later)
     if changed == known:
         return _granted(state.mvcc.revision, known)
     state.pools.set_request(changed)
-    revision = schedule_pools(state, changed_id=known.id)
+    revision = yield from schedule_pools(state, changed_id=known.id)
     return _granted(revision, state.pools.requests.get(known.id))
 
 
@@ -250,12 +254,12 @@ def _lowest_limit(limits: list[int]) -> int:
     return min((limit for limit in limits if limit), default=0)
 
 
-def release(state: "State", command: Command) -> Answer:
+def release(state: "State", command: Command) -> Steps[Answer]:
     """POOL_RELEASE: release a grant, or cancel a waiting request. Refused if the token is wrong."""
     validate(command, state.cluster.settings)
     _, _, request_id, token = command
     pools, mvcc = state.pools, state.mvcc
-    pools.sync(mvcc.events)
+    yield from pools.sync(mvcc.events)
     request = pools.requests.get(request_id)
     if request is None:
         raise PoolRequestNotFound(
@@ -269,34 +273,39 @@ def release(state: "State", command: Command) -> Answer:
             details={"key": grant_key(request_id), "create_revision": token, "actual": request.token},
         )
     _drop(state, request)
-    return [OK, schedule_pools(state)]
+    return [OK, (yield from schedule_pools(state))]
 
 
-def tick(state: "State", command: Command) -> Answer:
+def tick(state: "State", command: Command) -> Steps[Answer]:
     """POOL_TICK: only run the scheduler. The entry's timestamp has already advanced the replicated clock."""
-    return [OK, schedule_pools(state)]
+    return [OK, (yield from schedule_pools(state))]
 
 
-def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Revision:
+def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Steps[Revision]:
     """Drop requests whose key was deleted or lost its lease, handle passed deadlines, then grant requests that fit.
 
     Returns the revision. Each request is mirrored by a key in the store. `new_id` or `changed_id` names the request
     that the current command has added or changed. Its key is written only once, with its final state.
     """
     pools, mvcc = state.pools, state.mvcc
-    pools.sync(mvcc.events)
+    yield from pools.sync(mvcc.events)
     now_ms = state.clock_ms
     is_late = pools.deadline_ms is not None and pools.deadline_ms <= now_ms
     if not (pools.dirty or is_late):
         return mvcc.finish()
+    pace = pools.requests.pace
     for name in sorted(pools.overwritten):
         _drop(state, pools.requests[name])
+        if pace.ends_step():
+            yield
     for request in map(pools.requests.__getitem__, pools.requests.take_due(now_ms)):
         if not request.waits:
             _enforce_run_limit(state, request, now_ms)
         elif request.id != new_id and request.max_wait_ms and request.submitted_ms + request.max_wait_ms <= now_ms:
             _drop(state, request)
-    granted = _decide(state, now_ms, new_id)
+        if pace.ends_step():
+            yield
+    granted = yield from _decide(state, now_ms, new_id)
     written = pools.requests.get(new_id or changed_id)
     if written is not None and written.waits:
         key = request_key(written.id)
@@ -309,25 +318,32 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
     pools.dirty = False
     pools.deadline_ms = pools.requests.next_deadline_ms(now_ms)
     state.effects += pools.take_effects()
+    if pace.ends_step():  # An entry can have a thousand commands that grant nothing.
+        yield
     return revision
 
 
-def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
+def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> Steps[list[Request]]:
     """Make the grants and return them.
 
     The queue may be ordered by the tenants' fair shares. To keep a blocked request from starving, the scheduler can
     move it ahead of that order (`keeps_turn`, rule 7 of schedule.py). The scheduler then runs again.
     """
     granted: list[Request] = []
+    requests = state.pools.requests
     while True:
         keepers: list[Request] = []
-        for request in choose_grants(state.pools.requests, now_ms, state.cluster.format, keepers):
+        for request in (yield from choose_grants(requests, now_ms, state.cluster.format, keepers)):
             _grant(state, request, now_ms, is_new=request.id == new_id)
             granted.append(request)
+            if requests.pace.ends_step():
+                yield
         if not keepers:
             return granted
         for request in sorted(keepers, key=lambda one: one.id):
             state.pools.set_request(replace(request, keeps_turn=True))
+            if requests.pace.ends_step():
+                yield
 
 
 def _enforce_run_limit(state: "State", request: Request, now_ms: Milliseconds) -> None:
@@ -389,7 +405,7 @@ def _key_text(request: Request, state: str = "waiting") -> bytes:
     return json.dumps(fields, sort_keys=True).encode()
 
 
-POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Answer]]] = {
+POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Steps[Answer]]]] = {
     POOL_SET: set_pool,
     POOL_SET_MACHINES: set_pool,
     POOL_CONFIGURE: configure_pool,

@@ -14,11 +14,13 @@ from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_o
 from raftkv.server.store.pools.counts import RequestCounts
 from raftkv.server.store.pools.model import Pool, Request, unpack_pool, unpack_request
 from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.steps import Steps
 from raftkv.wire.pools import GRANT_PREFIX, KEY_PREFIX, REQUEST_PREFIX
 
 POOL_RECORD: Final = b"pool/p/"
 REQUEST_RECORD: Final = b"pool/r/"
 _END: Final = b"pool0"
+_EVENTS_PER_STEP: Final = 4096
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 4 * 1024 * 1024
 
@@ -68,10 +70,12 @@ class Pools:
         self.overwritten.discard(request_id)
         self._mark_changed(REQUEST_RECORD + request_id.encode())
 
-    def sync(self, events: Sequence[bytes]) -> None:
+    def sync(self, events: Sequence[bytes]) -> Steps[None]:
         """Update the requests whose keys were deleted or overwritten by other commands, such as a lease revocation."""
         requests = self.requests
-        for record in events[self.seen :]:
+        for count, record in enumerate(events[self.seen :], 1):
+            if count % _EVENTS_PER_STEP == 0:
+                yield
             key = key_of(record)
             if key.startswith(KEY_PREFIX):
                 request = requests.get(key[len(REQUEST_PREFIX) :].decode(errors="replace"))
@@ -79,6 +83,8 @@ class Pools:
                     continue
                 if record[POSITION_BYTES] == DELETE_EVENT:
                     self.drop_request(request.id)
+                    if requests.pace.ends_step():
+                        yield
                 elif lease_of(record) != request.lease:
                     self.overwritten.add(request.id)
                     self.dirty = True

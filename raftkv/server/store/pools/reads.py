@@ -6,6 +6,8 @@ That time stands still on an idle cluster. So durations are counted up to `now_m
 
 from typing import Any, Final, Mapping, Sequence
 
+import msgpack
+
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
 from raftkv.server.store.pools.ladder import Item, numbers
@@ -14,7 +16,7 @@ from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_milli
 from raftkv.server.store.pools.pools import Pools
 from raftkv.server.store.pools.requests import Requests
-from raftkv.server.store.pools.schedule import Decision, Reason
+from raftkv.server.store.pools.schedule import Decision, Reason, explain
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
@@ -52,6 +54,12 @@ def read_pools(
     while not cursor.step():
         pass
     return cursor.answer()
+
+
+def listing_bytes(answer: Answer) -> int:
+    """The encoded size of a successful answer to POOLS, POOL_QUEUE or POOL_WHY."""
+    rows = answer[2] if type(answer[2]) is list else [answer[2]]
+    return sum(map(len, map(msgpack.Packer().pack, rows)))
 
 
 class QueueCursor:
@@ -114,7 +122,7 @@ def _waiting_rows(
     decisions: dict[str, Decision] = {}
     for name in [pool] if pool else requests.lines:
         if name not in decisions:
-            decision = Decision(requests, requests.linked(name), clock_ms, store_format, explains=True)
+            decision = explain(requests, requests.linked(name), clock_ms, store_format)
             decisions |= {line.name: decision for line in decision.lines}
     turns: list[Item] = []
     for name, decision in decisions.items():
@@ -150,7 +158,7 @@ def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_for
     if not request.waits:
         found = _request_map(request, clock_ms)
         return found | {"shares": [_share_map(lane, request.tenant)]} if lane.pool.share else found
-    decision = Decision(requests, requests.linked(lane.name), clock_ms, store_format, explains=True)
+    decision = explain(requests, requests.linked(lane.name), clock_ms, store_format)
     number = requests.number_of[request.id]
     share = lane.shares.first(1 << number)[0] if lane.pool.share else 0
     turn = decision.turn(lane, lane.place(request, number), share)

@@ -12,6 +12,7 @@ from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
 from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms, main_pool
+from raftkv.server.store.steps import Pace
 
 
 class Requests:
@@ -28,6 +29,7 @@ class Requests:
         self.lines: dict[str, Line] = {name: Line(name, pool) for name, pool in pools.items()}
         self.unsettled: set[str] = set()
         self.settled_by_teams_rules = False
+        self.pace = Pace()
         # The waiting requests, by number. A set of requests is an integer (`Bits`), and the number is the request's bit
         # in it.
         self.waiting: dict[int, Request] = {}

@@ -45,6 +45,7 @@ from raftkv.server.store.pools.model import (
     weight_milli,
 )
 from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.steps import Steps, at_once
 from raftkv.wire.pools import BEHIND, BEHIND_OWN, BELOW_THRESHOLD, FITS, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.versions import TEAMS_FORMAT
 
@@ -86,7 +87,8 @@ def _lends(line: Line) -> bool:
 class Decision:
     """One run of the scheduler over a set of linked pools. Two pools are linked if a waiting request wants both.
 
-    The run only chooses grants: it undoes its own changes to `requests` before it ends.
+    `run` only chooses grants: it undoes its own changes to `requests` before it ends. Nobody else may use `requests`
+    between its steps.
 
     `explains` must be set if `reason` will be called. `keepers` are the blocked requests that get `keeps_turn`, which
     moves them ahead of the fair-share order (rule 7). `is_settled` is true if the passing of time alone cannot lead to
@@ -124,9 +126,10 @@ class Decision:
         # `_fitting` contains every request that fits into the free resources. `_hopeful` contains every request that
         # this decision can still grant. Both sets may contain other requests too.
         self._fitting = self._hopeful = self._open
-        self._run()
 
-    def _run(self) -> None:
+    def run(self) -> Steps[None]:
+        """Make the decision. The steps have no influence on the outcome."""
+        pace = self.requests.pace
         self._narrow()
         self._fitting = self._hopeful
         while self._open & (-1 if self._finds_all_heads else self._hopeful):
@@ -134,6 +137,8 @@ class Decision:
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
                 self._narrow()
+            if pace.ends_step():
+                yield
         # The decision is settled if the passing of time alone cannot lead to a grant. Time cannot enable a backfill,
         # because a request that starts later also ends later. But time can reorder the queue: priorities grow with age,
         # at rates that may differ between pools, and the oldest store format rounds them.
@@ -147,6 +152,8 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
+            if pace.ends_step():
+                yield
         # The loop above has undone this decision's grants. Recompute which requests are over quota, and the tenants'
         # fair shares, because reads must report the state without those grants.
         if self._explains and self.granted:
@@ -547,9 +554,16 @@ class Decision:
         return {}
 
 
+def explain(requests: Requests, lines: list[Line], now_ms: Milliseconds, store_format: int) -> Decision:
+    """A finished decision for a read, which can say why requests wait. Apply has already granted what fits."""
+    decision = Decision(requests, lines, now_ms, store_format, explains=True)
+    at_once(decision.run())
+    return decision
+
+
 def choose_grants(
     requests: Requests, now_ms: Milliseconds, store_format: int, keepers: list[Request] | None = None
-) -> list[Request]:
+) -> Steps[list[Request]]:
     """The requests to grant, with their machines, sorted by weight and age.
 
     `keepers` collects the blocked requests that must be protected from starvation. From now on they come first in their
@@ -565,6 +579,7 @@ def choose_grants(
     # not affect each other.
     while undecided:
         decision = Decision(requests, requests.linked(undecided.pop()), now_ms, store_format)
+        yield from decision.run()
         names = [line.name for line in decision.lines]
         undecided.difference_update(names)
         if decision.is_settled:

@@ -2,9 +2,14 @@
 
 import pytest
 
+from raftkv.server.replica.groups import Group
 from raftkv.server.replica.reads import CURSORS_MAX
+from raftkv.server.store.pools import reads as pool_reads
+from raftkv.wire.commands import LEASE_GRANT
+from raftkv.wire.pools import CREATE, POOL_QUEUE, POOL_REQUEST, POOL_SET, POOLS
 from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
+from tests.unit.server.store.test_steps import entry_of
 
 
 def run(bench: Bench, turns: int = 200) -> None:
@@ -28,6 +33,25 @@ def test_large_answers_wait_for_room_and_small_ones_pass_them() -> None:
     run(bench)
     assert sum(map(len, sink.answers)) == 4
     assert bench.service.is_idle
+
+
+@pytest.mark.parametrize(
+    ("command", "step_rows"), [([POOLS, 0], 1_000), *(([POOL_QUEUE, 0, ""], n) for n in (1_000, 7))]
+)
+def test_large_listings_of_pools_wait_for_room(command, step_rows, monkeypatch) -> None:
+    monkeypatch.setattr(pool_reads, "STEP_ROWS", step_rows)
+    bench, sink, has_room = Bench(), ResponseRecorder(), False
+    store, amounts = bench.store, {f"{number:060}": 1 for number in range(16)}
+    pools = [[POOL_SET, 0, f"p{number}", CREATE, {"capacity": amounts}] for number in range(70)]
+    requests = [[POOL_REQUEST, 0, f"r{number}", 1, {"p0": amounts}, {}] for number in range(70)]
+    store.apply(entry_of(store, [[LEASE_GRANT, 0, 1, 60_000], *pools, *requests]))
+    bench.service.hold_back_large_answers(lambda: has_room)
+    bench.service.read_now(Group(sink, [1], [command], deadline_ms=1_000_000))
+    run(bench)
+    assert not sink.answers
+    has_room = True
+    run(bench)
+    assert [len(answer[2]) for (answer,) in sink.answers] == [70]
 
 
 def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:

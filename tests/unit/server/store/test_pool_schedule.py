@@ -13,10 +13,11 @@ from raftkv.server.store.pools.schedule import (
     HEAD,
     OVER_QUOTA,
     TOO_LARGE,
-    Decision,
     Reason,
     choose_grants,
+    explain,
 )
+from raftkv.server.store.steps import at_once
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 
 
@@ -34,9 +35,13 @@ def running(name: str, demand: dict[str, Any], **fields: Any) -> Request:
     return request(name, demand, token=5, **fields)
 
 
+def grants_of(*arguments: Any) -> list[Request]:
+    return at_once(choose_grants(*arguments))
+
+
 def granted(pools: dict[str, Pool], *requests: Request, now_ms: int = 0) -> list[str]:
     """What is granted, which is the same in both formats."""
-    first, teams = (choose_grants(arranged(pools, requests), now_ms, each) for each in (FIRST_FORMAT, TEAMS_FORMAT))
+    first, teams = (grants_of(arranged(pools, requests), now_ms, each) for each in (FIRST_FORMAT, TEAMS_FORMAT))
     assert first == teams
     return [one.id for one in first]
 
@@ -44,7 +49,7 @@ def granted(pools: dict[str, Pool], *requests: Request, now_ms: int = 0) -> list
 def reasons(pools: dict[str, Pool], requests: Sequence[Request], now_ms: int) -> dict[str, Reason]:
     made = arranged(pools, requests)
     made.advance(now_ms)
-    decision = Decision(made, list(made.lines.values()), now_ms, TEAMS_FORMAT, explains=True)
+    decision = explain(made, list(made.lines.values()), now_ms, TEAMS_FORMAT)
     return {one.id: decision.reason(one) for one in requests if one.waits}
 
 

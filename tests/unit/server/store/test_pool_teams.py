@@ -13,11 +13,11 @@ from raftkv.server.store.pools import reads, schedule
 from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
-from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
+from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA
 from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY, POOLS
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from tests.unit.server.store.stores import UPGRADE_FORMAT
-from tests.unit.server.store.test_pool_schedule import arranged, request, running
+from tests.unit.server.store.test_pool_schedule import arranged, grants_of, request, running
 from tests.unit.server.store.test_pools import Bench
 
 
@@ -65,7 +65,7 @@ def test_the_example_of_dominant_resource_fairness(weights: dict[str, int], coun
     pools = {"p": Pool({"cpu": 9, "mem": 18}, share=True, tenant_weights=weights)}
     asked = [request(f"a{n}", {"cpu": 1, "mem": 4}, n, tenant="a") for n in range(9)]
     asked += [request(f"b{n}", {"cpu": 3, "mem": 1}, 9 + n, tenant="b") for n in range(9)]
-    assert Counter(one.tenant for one in choose_grants(arranged(pools, asked), 0, TEAMS_FORMAT)) == counts
+    assert Counter(one.tenant for one in grants_of(arranged(pools, asked), 0, TEAMS_FORMAT)) == counts
 
 
 def test_a_higher_class_comes_before_a_smaller_share_and_a_higher_weight_does_not() -> None:
@@ -83,8 +83,8 @@ def test_backfill_of_its_own_tenant_does_not_keep_a_large_request_from_the_head(
     pools = {"p": Pool({"gpu": 4}, share=True, backfill=True)}
     wide, other = request("wide", {"gpu": 4}, 2, tenant="a"), request("other", {"gpu": 1}, 4, tenant="b")
     overtaker, older = (running("own", {"gpu": 1}, order=order, tenant="a") for order in (3, 1))
-    assert choose_grants(arranged(pools, [wide, overtaker, other]), 0, TEAMS_FORMAT) == []
-    assert [one.id for one in choose_grants(arranged(pools, [wide, older, other]), 0, TEAMS_FORMAT)] == ["other"]
+    assert grants_of(arranged(pools, [wide, overtaker, other]), 0, TEAMS_FORMAT) == []
+    assert [one.id for one in grants_of(arranged(pools, [wide, older, other]), 0, TEAMS_FORMAT)] == ["other"]
 
 
 def sweep(bench: Teams, tenants: str, depth: int, releases: int) -> Iterator[Request]:
@@ -162,8 +162,8 @@ def test_backfill_knows_the_run_limits_of_grants_of_the_same_decision() -> None:
     pools = {"p": Pool({"gpu": 4}, backfill=True)}
     asked = [request("short", {"gpu": 2}, 1, max_run_ms=10), request("wide", {"gpu": 4}, 2)]
     asked.append(request("long", {"gpu": 2}, 3, max_run_ms=11))
-    assert [one.id for one in choose_grants(arranged(pools, asked), 0, TEAMS_FORMAT)] == ["short"]
-    assert [one.id for one in choose_grants(arranged(pools, asked), 0, FIRST_FORMAT)] == ["short", "long"]
+    assert [one.id for one in grants_of(arranged(pools, asked), 0, TEAMS_FORMAT)] == ["short"]
+    assert [one.id for one in grants_of(arranged(pools, asked), 0, FIRST_FORMAT)] == ["short", "long"]
 
 
 def count_calls(work: Callable[[], object]) -> int:
@@ -197,10 +197,10 @@ def crowded(machines: int, store_format: int) -> Requests:
     ]
     requests = arranged(pools, asked)
     keepers: list[Request] = []
-    assert choose_grants(requests, 0, store_format, keepers) == []
+    assert grants_of(requests, 0, store_format, keepers) == []
     for keeper in keepers:
         requests.set(replace(keeper, keeps_turn=True))
-    assert choose_grants(requests, 0, store_format) == []
+    assert grants_of(requests, 0, store_format) == []
     return requests
 
 
@@ -210,7 +210,7 @@ def test_the_work_of_a_decision_does_not_grow_with_machines_tenants_and_requests
         requests = crowded(machines, store_format)
         requests.drop("g7")
         granted: list[Request] = []
-        calls = count_calls(lambda: granted.extend(choose_grants(requests, 0, store_format)))
+        calls = count_calls(lambda: granted.extend(grants_of(requests, 0, store_format)))
         assert [one.id for one in granted] == ["head"]
         return calls
 
@@ -227,7 +227,7 @@ def test_a_change_in_one_pool_starts_no_decision_in_another(monkeypatch: pytest.
 
     monkeypatch.setattr(schedule, "Decision", noted)
     requests.set(request("new", {"other": {"gpu": 1}}, 999))
-    assert [one.id for one in choose_grants(requests, 5, TEAMS_FORMAT)] == ["new"]
+    assert [one.id for one in grants_of(requests, 5, TEAMS_FORMAT)] == ["new"]
     assert decided == ["other"]
 
 
