@@ -1,4 +1,4 @@
-"""Reads the expiry time and the common name of certificates.
+"""Reads the expiry time, the common name and the issuer of certificates.
 
 The ssl module reports them only for the peer of a connection, not for own certificates.
 
@@ -7,13 +7,18 @@ Only certificates that OpenSSL has loaded are passed in. If one cannot be parsed
 
 import re
 import ssl
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
 _COMMON_NAME: Final = bytes.fromhex("0603550403")  # the object identifier 2.5.4.3, with tag and length
 _BMP_STRING: Final = 0x1E
+_EXTENSIONS: Final = 0xA3
+_SUBJECT_KEY_ID: Final = bytes.fromhex("0603551d0e")  # 2.5.29.14
+_AUTHORITY_KEY_ID: Final = bytes.fromhex("0603551d23")  # 2.5.29.35
+_KEY_ID: Final = 0x80  # the field keyIdentifier of an authority key identifier
 # UTCTime and GeneralizedTime (RFC 5280, 4.1.2.5).
 _TIME_FORMATS: Final = {0x17: ("%y%m%d%H%M%SZ", 13), 0x18: ("%Y%m%d%H%M%SZ", 15)}
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
@@ -46,6 +51,94 @@ def common_name(pem: str) -> str:
     except (ValueError, IndexError):
         return ""
     return name
+
+
+class Certificate(NamedTuple):
+    """The fields that link a certificate to its issuer, in DER. A key identifier is empty if there is none."""
+
+    subject: bytes
+    public_key: bytes
+    key_id: bytes
+    issuer: bytes
+    issuer_key_id: bytes
+
+
+class Trust(NamedTuple):
+    """The certificates of a port: those of its CA file, and those that it shows, which can include intermediate CAs."""
+
+    trusted: frozenset[Certificate]
+    shown: frozenset[Certificate]
+
+
+def certificates_in(pem: str) -> frozenset[Certificate]:
+    """The certificates of a PEM text, without those that cannot be parsed."""
+    found = set()
+    for text in _CERTIFICATE.findall(pem):
+        with suppress(ValueError, IndexError):
+            found.add(_certificate(ssl.PEM_cert_to_DER_cert(text)))
+    return frozenset(found)
+
+
+def have_common_ca(first: Trust, second: Trust) -> bool:
+    """Whether both ports accept the certificates of some CA.
+
+    A port accepts a CA that its CA file has, and every CA below that one. Two intermediate CAs of one root are
+    separate, unless a CA file has the root. An intermediate CA that is in none of the files cannot link two others.
+    """
+    by_subject: dict[bytes, list[Certificate]] = {}
+    for certificate in first.trusted | first.shown | second.trusted | second.shown:
+        by_subject.setdefault(certificate.subject, []).append(certificate)
+
+    def is_below(lower: Trust, upper: Trust) -> bool:
+        # A CA is its name and its key: its certificate may have been renewed, or signed by a second root.
+        reached = {(each.subject, each.public_key) for each in lower.trusted}
+        unvisited = list(reached)
+        while unvisited:
+            subject, public_key = unvisited.pop()
+            issuers = {
+                (issuer.subject, issuer.public_key)
+                for each in by_subject[subject]
+                if each.public_key == public_key
+                for issuer in by_subject.get(each.issuer, ())
+                if _is_issued_by(each, issuer)
+            }
+            unvisited += issuers - reached
+            reached |= issuers
+        return any((each.subject, each.public_key) in reached for each in upper.trusted)
+
+    return is_below(first, second) or is_below(second, first)
+
+
+def _is_issued_by(certificate: Certificate, issuer: Certificate) -> bool:
+    """`issuer` has the name of the certificate's issuer. But two CAs that were made alike have the same name."""
+    if certificate.issuer_key_id and issuer.key_id:
+        return certificate.issuer_key_id == issuer.key_id
+    return certificate.issuer != certificate.subject  # Otherwise it is a root.
+
+
+def _certificate(der: bytes) -> Certificate:
+    fields = _parts(_parts(der)[0])
+    _, _, issuer, _, subject, public_key, *optional = fields[1:] if fields[0][0] == _VERSION else fields
+    extensions = [_parts(each) for field in optional if field[0] == _EXTENSIONS for each in _parts(_parts(field)[0])]
+    values = {extension[0]: _content(extension[-1]) for extension in extensions}
+    key_id = _content(values[_SUBJECT_KEY_ID]) if _SUBJECT_KEY_ID in values else b""
+    authority = _parts(values[_AUTHORITY_KEY_ID]) if _AUTHORITY_KEY_ID in values else []
+    issuer_key_id = next((_content(part) for part in authority if part[0] == _KEY_ID), b"")
+    return Certificate(subject, public_key, key_id, issuer, issuer_key_id)
+
+
+def _content(element: bytes) -> bytes:
+    return element[slice(*_bounds(element, 0))]
+
+
+def _parts(element: bytes) -> list[bytes]:
+    """The elements within a constructed element, each with its tag and length."""
+    parts = []
+    at, end = _bounds(element, 0)
+    while at < end:
+        start, at = at, _bounds(element, at)[1]
+        parts.append(element[start:at])
+    return parts
 
 
 def _validity(der: bytes) -> int:

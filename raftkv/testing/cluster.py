@@ -341,7 +341,8 @@ class Cluster:
         if operation == MEMBERS:
             return [OK, [{**MEMBER, "version": raftkv.__version__}]]
         if operation == STATUS:
-            return [OK, {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}]
+            status = {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}
+            return [OK, {**status, "exposures": [], "exposures_with_users": []}]  # It has no ports.
         if operation not in READS and operation not in CLIENT_WRITES:
             return failure(Unsupported("a cluster in memory has no such request"))
         try:

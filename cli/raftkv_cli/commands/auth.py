@@ -1,12 +1,22 @@
 """`raftkv auth enable|disable|status`: turns authentication on or off."""
 
+from raftkv.client.sansio.diagnosis import exposed_ports
 from raftkv_cli.call import Call
+from raftkv_cli.connect import is_etcd
+from raftkv_cli.output import write_message
 from raftkv_cli.spec import Action, Verb
+
+STATUS_SECONDS_MAX = 2.0  # A member that does not answer delays `enable` by this time.
 
 
 def enable(call: Call) -> None:
+    # The members are asked first, because afterwards their status needs a login.
+    timeout = min(call.settings.timeout_seconds, STATUS_SECONDS_MAX)
+    rows = [] if is_etcd(call.settings) else call.client.status(timeout=timeout)
     call.client.auth_enable()
     call.show_ok()
+    for finding in exposed_ports(rows, "exposures_with_users"):
+        write_message("auth enable", f"warning: {finding.text}; {finding.repair}")
 
 
 def disable(call: Call) -> None:
@@ -30,7 +40,8 @@ ACTIONS = {
         description=(
             "This needs a user root that has the role root: create it with `raftkv user add root` and `raftkv user "
             "grant-role root root`. The members must also use mutual TLS between each other, or have "
-            "allow_insecure_peers set."
+            "allow_insecure_peers set. A warning on stderr names the members whose peer port is open, or accepts "
+            "the certificates of clients."
         ),
         examples=(("raftkv auth enable", "from now on every request needs --user"),),
     ),

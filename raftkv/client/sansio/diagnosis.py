@@ -7,6 +7,7 @@ it.
 from typing import Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
+from raftkv.wire.exposures import describe_exposure
 from raftkv.wire.protocol import (
     DIRECTORY_LOST,
     DIRECTORY_MOVED,
@@ -151,6 +152,8 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *_membership(members, answering, has_majority),
         *_versions(answering),
         *_backups(rows),
+        # A member without a store does not know whether there are users, and `_errors` reports that member.
+        *exposed_ports([row for row in answering if not row.get("lacks") or "exposures" in row], "exposures"),
     ]
 
 
@@ -577,6 +580,26 @@ def _versions(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     if len(versions) < 2:
         return []
     return [Finding(NOTICE, "cluster", f"has members of versions {', '.join(versions)}", "upgrade the older ones")]
+
+
+def exposed_ports(rows: Sequence[Mapping[str, Any]], field: str) -> list[Finding]:
+    """One finding for each code in this field of the rows, and one for the members that do not report the field.
+
+    They are notices, because a firewall or a network policy may protect a port, which its member cannot see.
+    """
+    names_by_code: dict[str, list[str]] = {}
+    for row in rows:
+        for code in row.get(field) or ():
+            names_by_code.setdefault(code, []).append(row["name"])
+    found = [Finding(NOTICE, "cluster", *describe_exposure(code, names)) for code, names in names_by_code.items()]
+    if unchecked := [row["name"] or row["endpoint"] for row in rows if row.get(field) is None]:
+        text = f"the ports of {', '.join(unchecked)} were not checked for who can use them"
+        repair = (
+            "a member reports that only if it answers, has a store and is newer than version 0.5.0: "
+            "repair or upgrade it and run `raftkv doctor`, or compare its settings with SECURITY.md"
+        )
+        found.append(Finding(NOTICE, "cluster", text, repair))
+    return found
 
 
 def _backups(rows: Sequence[Mapping[str, Any]]) -> list[Finding]:

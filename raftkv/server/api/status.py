@@ -231,6 +231,8 @@ class MemberStatusView:
             "history_shortened": self._service.space.has_compacted_recently,
             **self._resources(),
             **({"limit_conflicts": conflicts} if (conflicts := self.limit_conflicts()) else {}),
+            "exposures": self._member.exposures.find(has_users=store.auth.enabled),
+            "exposures_with_users": self._member.exposures.find(has_users=True),
             "version": raftkv.__version__,
             "build": BUILD,
             "priority": self._member.config.priority,

@@ -18,6 +18,7 @@ from raftkv.server.config.tls import client_tls, peer_tls
 from raftkv.server.host.control_group import CpuQuota
 from raftkv.server.host.memory_limits import MemoryCheck
 from raftkv.server.member.auth.authenticator import Authenticator
+from raftkv.server.member.exposures import Exposures
 from raftkv.server.member.founding import Action, FoundingWait
 from raftkv.server.member.joining import wait_for_cluster
 from raftkv.server.member.loop import PeerNetwork, ReplicaLoop, monotonic_ms
@@ -49,6 +50,7 @@ from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.peers import PeerTransport
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.wal import Wal
+from raftkv.wire.exposures import PEER_PORT_OPEN
 from raftkv.wire.protocol import UNCHECKED_STORE
 from raftkv.wire.settings import settings_of
 
@@ -87,6 +89,7 @@ class Member:
         peer_port_tls, client_port_tls = peer_tls(config), client_tls(config)
         ports = {"client": client_port_tls, "peer": None if peer_port_tls is None else peer_port_tls.contexts}
         self.tls = {port: contexts for port, contexts in ports.items() if contexts is not None}
+        self.exposures = Exposures(config, client_port_tls, peer_port_tls)
         self.counters = Counters()
         self.memory, self.cpu_quota = MemoryCheck(), CpuQuota(loop.time)
         wal, saved = self._open_data(store_damage)
@@ -101,7 +104,7 @@ class Member:
         self.authenticator = Authenticator(
             storage, self.service, config.limits, loop=loop, allow_insecure_peers=config.allow_insecure_peers
         )
-        self.authenticator.peers_are_secure = lambda: peer_port_tls is not None and peer_port_tls.is_mutual
+        self.authenticator.peers_are_secure = lambda: PEER_PORT_OPEN not in self.exposures.find(has_users=True)
         self.recent = RecentSamples(self.counters, storage.watches.stats)
         self._quorum = QuorumReporter(self.raft, self.peer_registry.names, loop.time)
 
@@ -135,6 +138,9 @@ class Member:
         self.cpu_quota.tick()
         for port in self.tls.values():
             port.reload_if_changed()
+        # Until the member is ready, its store may lack the entry that has enabled authentication.
+        if (has_users := self.storage.store.auth.enabled) or is_ready():
+            self.exposures.log_new(has_users=has_users)
         self.peer_registry.sync_links(self.peers)
 
     def has_lost_files(self) -> bool:

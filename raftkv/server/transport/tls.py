@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Callable, Final, NamedTuple, Sequence, cast
 
-from raftkv.common.certificate import not_after
+from raftkv.common.certificate import Trust, certificates_in, not_after
 from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import remote_host
 
@@ -45,7 +45,7 @@ class TlsFiles(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """The contexts and expiry times from one load of a port's files."""
+    """The contexts, expiry times and certificates from one load of a port's files."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -53,6 +53,7 @@ class Loaded(NamedTuple):
     # parsed is left out.
     ends: dict[str, float]
     own_end: float  # The expiry of the first certificate in the certificate file; infinite if it cannot be parsed.
+    trust: Trust
 
 
 class TlsContexts:
@@ -88,6 +89,11 @@ class TlsContexts:
     def ends(self) -> dict[str, float]:
         """The earliest expiry in each file that is in use, in seconds since 1970."""
         return self._loaded.ends
+
+    @property
+    def trust(self) -> Trust:
+        """The certificates that are in use, which may differ from those on disk."""
+        return self._loaded.trust
 
     @property
     def not_after(self) -> float | None:
@@ -192,9 +198,11 @@ class TlsContexts:
         server.sslobject_class = _ServerSide
         if self._protocols:
             server.set_alpn_protocols(self._protocols)
-        ends = {path: not_after(_read(path)) for path in (files.cert_file, files.ca_file) if path is not None}
-        own_end = not_after("".join(_read(files.cert_file).partition("-----END CERTIFICATE-----")[:2])) or math.inf
-        return Loaded(server, client, {path: end for path, end in ends.items() if end is not None}, own_end)
+        texts = {path: _read(path) for path in (files.cert_file, files.ca_file) if path is not None}
+        ends = {path: end for path, text in texts.items() if (end := not_after(text)) is not None}
+        own_end = not_after("".join(texts[files.cert_file].partition("-----END CERTIFICATE-----")[:2])) or math.inf
+        trusted = certificates_in("" if files.ca_file is None else texts[files.ca_file])
+        return Loaded(server, client, ends, own_end, Trust(trusted, certificates_in(texts[files.cert_file])))
 
 
 def handshake_with_itself(loaded: Loaded, host: str) -> dict[str, Any]:

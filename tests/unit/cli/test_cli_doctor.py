@@ -18,6 +18,7 @@ from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_ve
 
 def row(number: int, role: str = "follower", **fields: Any) -> dict[str, Any]:
     defaults = {"commit_index": 100, "applied_index": 100, "version": "0.2.0", "cluster_id": "a1", "errors": []}
+    defaults["exposures"] = []
     return {"name": f"n{number}", "id": number, "endpoint": f"n{number}:2379", "role": role, **defaults, **fields}
 
 
@@ -32,6 +33,27 @@ SILENT = {"role": "unreachable", "errors": ["refused"]}
 
 def test_a_healthy_cluster_has_no_findings():
     assert diagnose(HEALTHY, MEMBERS) == []
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "repair"),
+    [
+        ("client_port_without_users", "client port of n1, n3 listens beyond loopback", "enable users"),
+        ("peer_port_open", "peer port of n1, n3 has no mutual TLS", "set up mutual TLS"),
+        ("peer_port_shares_ca", "peer port of n1, n3 trusts a CA", "peer_cert_allowed_cn"),
+        ("of_a_newer_version", "n1, n3 is exposed: of_a_newer_version", "log"),
+    ],
+)
+def test_an_exposed_port_is_one_notice_for_all_its_members(code, text, repair):
+    (found,) = diagnose([row(1, "leader", exposures=[code]), row(2), row(3, exposures=[code])], MEMBERS)
+    assert (found.level, text in found.text, repair in found.repair) == ("notice", True, True)
+
+
+def test_a_member_that_does_not_report_its_ports_is_not_taken_for_safe():
+    older = {name: value for name, value in row(3).items() if name != "exposures"}
+    (found,) = diagnose([*HEALTHY[:2], older], MEMBERS)
+    assert found.level == "notice"
+    assert "n3 were not checked" in found.text
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from raftkv.errors import (
 )
 from raftkv.server.member.auth import authenticator, password_verifier
 from raftkv.server.member.auth.authenticator import Authenticator
-from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, index_of
+from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, index_of, revocation_of
 from raftkv.server.protocols.http.auth import caller_of, make_authorizer
 from raftkv.server.store.auth.users import IssuedToken
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
@@ -382,6 +382,16 @@ async def test_a_token_that_is_applied_twice_keeps_its_deadline(server: Logins) 
         tokens.use("a")
 
 
+async def test_a_revoked_token_stays_revoked_when_the_log_is_applied_again(server: Logins) -> None:
+    tokens = tokens_of(server, Clock())
+    digests = [digest_of("a"), digest_of("b"), revocation_of(digest_of("a"))]
+    for applied in (digests, digests[2:], digests):
+        server.store.auth.issued.extend(IssuedToken(digest, "ann", server.store.auth.revision) for digest in applied)
+        assert tokens.use("b").user == "ann"
+        with pytest.raises(InvalidAuthToken):
+            tokens.use("a")
+
+
 async def test_a_lookup_waits_for_a_token_that_is_not_applied_yet(server: Logins) -> None:
     """A token names the log index at which it was issued.
 
@@ -426,19 +436,6 @@ async def test_insecure_peers(server: Logins) -> None:
         server.authenticator.check_peers()
     server.authenticator.peers_are_secure = lambda: True
     server.authenticator.check_peers()
-
-
-async def test_a_warning_when_members_no_longer_authenticate_each_other(
-    server: Logins, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Authentication was enabled with mutual TLS, which was then removed."""
-    server.authenticator.start()
-    assert "do not authenticate each other" in caplog.text
-    server.authenticator.close()
-    caplog.clear()
-    server.authenticator.peers_are_secure = lambda: True
-    server.authenticator.start()
-    assert not caplog.text
 
 
 async def test_issued_tokens_are_read_periodically(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
