@@ -135,15 +135,19 @@ def test_upgrade(cluster: ComposeCluster) -> None:
 
 def test_tls(cluster: ComposeCluster) -> None:
     """The page's settings, and certificates that the containers' user can read."""
-    cluster.type("".join(certificates(names="")))
+    issue = "".join(certificates(names=""))
+    cluster.type(issue)
+    cluster.type(f"mkdir peers && cd peers\n{issue}")
     others = "".join(
         f"""  {name}:\n    volumes: ["./tls/{name}:/etc/raftkv/tls:ro"]\n    environment: *tls\n"""
         for name in MEMBERS[1:]
     )
     (cluster.context / "docker-compose.override.yml").write_text(block("TLS") + others)
     for name in MEMBERS:
-        cluster.type(f"install -D -m 0644 ca.pem tls/{name}/ca.pem; install -m 0644 {name}.pem tls/{name}/cert.pem")
-        cluster.type(f"install -m 0400 -o 10001 {name}-key.pem tls/{name}/key.pem")
+        for source, target in ((".", f"tls/{name}/"), ("peers", f"tls/{name}/peer-")):
+            cluster.type(f"install -D -m 0644 {source}/ca.pem {target}ca.pem")
+            cluster.type(f"install -m 0644 {source}/{name}.pem {target}cert.pem")
+            cluster.type(f"install -m 0400 -o 10001 {source}/{name}-key.pem {target}key.pem")
     cluster.type("docker compose stop && docker compose up -d")
     cluster.wait_healthy()
     assert cluster.type(in_container("raftkv get last")) == "1\n"

@@ -38,7 +38,7 @@ class LocalPods:
         self._addresses: dict[tuple[str, int], str] = {}
         self._processes: list[Process] = []
         authority = trustme.CA()
-        certificate = authority.issue_cert("127.0.0.1")
+        certificate = authority.issue_cert("127.0.0.1", common_name="raftkv-member")
         authority.cert_pem.write_to_path(str(folder / "ca.crt"))
         certificate.cert_chain_pems[0].write_to_path(str(folder / "tls.crt"))
         certificate.private_key_pem.write_to_path(str(folder / "tls.key"))

@@ -499,6 +499,23 @@ def test_the_notes_say_what_authentication_needs(here: Namespace, more: str) -> 
     assert ("fails with insecure_peers" in notes) == (not more)
 
 
+@pytest.mark.parametrize(
+    ("more", "warns"),
+    [
+        ("", False),
+        (",tls.clientCertificates=true", True),
+        (",settings.client_cert_auth=true", True),
+        (",tls.clientCertificates=true,settings.peer_cert_allowed_cn=member", False),
+    ],
+)
+def test_the_notes_warn_of_one_ca_for_both_ports(here: Namespace, more: str, warns: bool, tmp_path: Path) -> None:
+    """The chart chooses no name itself: members with the certificate of an existing Secret would refuse each other."""
+    notes = here.helm("install", "raftkv", CHART, f"--set=tls.secretName=tls{more}")
+    assert ("passes as a member's" in notes) == warns
+    allowed = config(here.objects()["StatefulSet raftkv"], tmp_path).peer_cert_allowed_cn
+    assert allowed == ("member" if "allowed_cn" in more else None)
+
+
 @pytest.mark.parametrize("server_side", ["true", "false"])
 def test_an_upgrade_stops_no_member(here: Namespace, server_side: str, tmp_path: Path) -> None:
     upgrade = ("upgrade", "--install", "raftkv", CHART, f"--server-side={server_side}", "--reset-values")
@@ -612,9 +629,10 @@ def test_real_members_pass_probes_join_and_are_backed_up(here: Namespace, tool: 
     objects = here.objects()
     member, backup = container(objects["StatefulSet raftkv"]), container(objects["CronJob raftkv-backup"])
 
-    def run(where: Object, *words: str) -> None:
+    def run(where: Object, *words: str) -> str:
         done = run_raftkv(*words, environment=pods.environment(where, "raftkv-0"))
         assert done.returncode == 0, done.stderr.decode()
+        return done.stderr.decode()
 
     def start(*names: str) -> None:
         processes = [pods.start(member, name) for name in names]
@@ -636,6 +654,6 @@ def test_real_members_pass_probes_join_and_are_backed_up(here: Namespace, tool: 
         back_up("before the user exists")
         run(member, "user", "add", "root", "--new-user-password", LOGIN["password"])
         run(member, "user", "grant-role", "root", "root")
-        run(member, "auth", "enable")
+        assert "warning" not in run(member, "auth", "enable")
         start("raftkv-3")
         back_up("with users")

@@ -33,6 +33,7 @@ peer_cert_file = "/etc/raftkv/cert.pem"
 peer_key_file = "/etc/raftkv/key.pem"
 peer_trusted_ca_file = "/etc/raftkv/ca.pem"
 peer_client_cert_auth = true
+peer_cert_allowed_cn = "n1,n2,n3"
 """
 
 

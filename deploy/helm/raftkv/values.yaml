@@ -36,6 +36,7 @@ tls:
   # An upgrade switches TLS on or off only while the StatefulSet is scaled to 0.
   secretName: ""
   # Clients must show a certificate of ca.crt. Probes and metrics then use port 2381.
+  # Also set settings.peer_cert_allowed_cn to the common name of tls.crt, or a client's certificate passes as a member's.
   clientCertificates: false
 
 auth:

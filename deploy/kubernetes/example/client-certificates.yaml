@@ -1,5 +1,7 @@
 # After tls.yaml: clients must show a certificate. The kubelet and Prometheus have none, so they use a port that has only
 # health checks and metrics.
+# The certificate in raftkv-tls must have the common name raftkv-member, and no client's may. Before you apply this to a
+# running cluster, see docs/kubernetes.md, "Client certificates".
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -13,6 +15,8 @@ spec:
             - {name: metrics, containerPort: 2381}
           env:
             - {name: RAFTKV_TRUSTED_CA_FILE, value: /etc/raftkv/tls/ca.crt}
+            # Both ports trust one CA. Without this, a client's certificate would pass as a member's.
+            - {name: RAFTKV_PEER_CERT_ALLOWED_CN, value: raftkv-member}
             - {name: RAFTKV_LISTEN_METRICS, value: "*:2381"}
             # For `kubectl exec raftkv-0 -- raftkv ...`
             - {name: RAFTKV_CERT, value: /etc/raftkv/tls/tls.crt}
