@@ -1532,7 +1532,8 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([USER_DELETE, 0, name], timeout)
+        with auth_requests.hiding_password(name):
+            await self._write([USER_DELETE, 0, name], timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change the password of a user, and end the user's logins.
@@ -1547,7 +1548,8 @@ class AsyncVerbs(AsyncWrites):
             InvalidRequest: The user was added without a password, or the password has more than 1,024 bytes.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)
+        with auth_requests.hiding_password(name):
+            await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """List the roles of a user.
@@ -1563,7 +1565,8 @@ class AsyncVerbs(AsyncWrites):
             UserNotFound: The user does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list((await self._read([USER_GET, 0, name], False, timeout))[2])
+        with auth_requests.hiding_password(name):
+            return list((await self._read([USER_GET, 0, name], False, timeout))[2])
 
     async def user_list(self, *, timeout: float | None = None) -> list[str]:
         """List the users.
@@ -1594,7 +1597,8 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([USER_GRANT_ROLE, 0, user, role], timeout)
+        with auth_requests.hiding_password(user):
+            await self._write([USER_GRANT_ROLE, 0, user, role], timeout)
 
     async def user_revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Take a role away from a user.
@@ -1610,7 +1614,8 @@ class AsyncVerbs(AsyncWrites):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        await self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
+        with auth_requests.hiding_password(user):
+            await self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
 
     async def role_add(self, role: str, *, timeout: float | None = None) -> None:
         """Add a role, which has no permissions yet.

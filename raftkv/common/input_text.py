@@ -5,6 +5,7 @@ secret.
 """
 
 import codecs
+import re
 from io import IncrementalNewlineDecoder
 from itertools import chain
 from typing import Final, Iterator
@@ -96,8 +97,15 @@ def clean_value(text: str, *, is_secret: bool = False) -> str:
 
 def without_login(address: str) -> str:
     """An address or URL for messages and logs: without user and password, also if it is malformed."""
+    address = re.sub(r"(?i)([?&]password=)[^&]*", r"\1***", address)
     before, at, after = address.rpartition("@")
     if not at:
         return address
     scheme, has_scheme, _ = before.partition("://")
     return f"{scheme}://{after}" if has_scheme else after
+
+
+def without_password(user: str) -> str:
+    """A user name for messages and logs, unless such a user is known to exist: it may be NAME:PASSWORD."""
+    name, colon, _ = user.partition(":")
+    return f"{name}:***" if colon else name

@@ -3,6 +3,8 @@
 import logging
 import os
 
+from raftkv.common.input_text import without_login, without_password
+
 
 def prepare() -> None:
     """Keep the password out of torch's log, and give the ranks of a job their time to save."""
@@ -14,10 +16,14 @@ def prepare() -> None:
 
 
 def _hide_password(record: logging.LogRecord) -> bool:
-    """With LOGLEVEL=INFO, torch logs all of --rdzv-conf before it makes the handler."""
+    """With LOGLEVEL=INFO, torch logs the endpoint and all of --rdzv-conf before it makes the handler."""
     values = record.args
     if isinstance(values, dict) and values.get("rdzv_backend") == "raftkv":
         options = values.get("rdzv_configs")
-        if isinstance(options, dict) and "password" in options:
-            record.args = values | {"rdzv_configs": options | {"password": "***"}}
+        record.args = shown = dict(values)
+        if isinstance(options, dict):
+            hidden = {"password": "***", "user": without_password(str(options.get("user")))}
+            shown["rdzv_configs"] = {name: hidden.get(name, value) for name, value in options.items()}
+        if isinstance(endpoint := values.get("rdzv_endpoint"), str):
+            shown["rdzv_endpoint"] = without_login(endpoint)
     return True

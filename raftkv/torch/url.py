@@ -4,6 +4,7 @@ torchrun passes run and round to its workers in the environment; a plain script 
 module does not need torch.
 """
 
+import re
 from typing import Any, Final, Mapping, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -47,7 +48,9 @@ def read_url(url: str, environment: Mapping[str, str]) -> RendezvousTarget:
     is_cut = "@" in url and "@" not in parts.netloc
     url = without_login(url)
     run_id = unquote(parts.path.strip("/")) or environment.get("TORCHELASTIC_RUN_ID", "")
-    if not parts.netloc or not run_id or "/" in run_id:
+    # A run id may contain an @, too. But then addresses come before it, and not NAME:PASSWORD.
+    has_login_as_host = is_cut and not re.fullmatch(r"(?:(?:\[[^\]]*\]|[^:,]*)(?::\d+)?(?:,|$))+", parts.netloc)
+    if not parts.netloc or not run_id or "/" in run_id or has_login_as_host:
         raise ConfigError(f"{url}: the URL must have the form raftkv://HOST:PORT,HOST:PORT/RUN_ID" + is_cut * _CUT)
     query = _read_query(parts.query, url)
 

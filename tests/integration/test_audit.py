@@ -214,3 +214,35 @@ def test_a_member_serves_and_stops_while_its_log_is_not_read(reader_returns):
             member.wait()
             os.close(reader)
             os.close(writer)
+
+
+def test_a_password_in_a_user_name_reaches_no_log_and_no_error(audited, caplog):
+    caplog.set_level("DEBUG", "raftkv")
+    name, errors = "ann:secret", []
+    with connect(audited.endpoints, ROOT) as root, connect(audited.endpoints, ANN) as ann:
+        for kv in (root, ann):
+            calls = [(kv.user_get,), (kv.user_delete,), (kv.user_change_password, "x")]
+            for call, *rest in [*calls, (kv.user_grant_role, "root"), (kv.user_revoke_role, "root")]:
+                with pytest.raises((raftkv.errors.UserNotFound, PermissionDenied)) as raised:
+                    call(name, *rest)
+                errors.append(raised.value)
+        root.user_add("bob:secret", None)
+        root.user_add("team:carl", "x")
+        root.user_grant_role("team:carl", "root")
+    with connect(audited.endpoints, ("team:carl", "x")) as kv:
+        kv.role_add("made by carl")
+    errors.append(kv := connect(audited.endpoints, (name, "")))
+    with pytest.raises(AuthFailed) as raised, kv:
+        kv.get("k")
+    gateway = http.client.HTTPConnection(audited.nodes[0].client_endpoint, timeout=20)
+    gateway.request("POST", "/v3/auth/authenticate", json.dumps({"name": name, "password": ""}))
+    assert gateway.getresponse().status != 200
+    gateway.close()
+    assert "secret" not in f"{[*errors, raised.value]} {caplog.text}"
+    shown = {(line["user"], line["action"], line["object"]) for line in lines_of(audited)}
+    assert shown >= {
+        ("ann:***", "login", ""),
+        ("root", "user.passwd", "ann:***"),
+        ("root", "user.grant-role", "team:carl"),
+        ("team:carl", "role.add", "made by carl"),
+    }

@@ -3,6 +3,7 @@
 The actions are named as in etcdctl.
 """
 
+from raftkv.common.input_text import without_password
 from raftkv_cli.call import Call, one_column, one_row
 from raftkv_cli.secrets import new_password
 from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb
@@ -20,7 +21,7 @@ def add(call: Call) -> None:
 
 def change_password(call: Call) -> None:
     name = call.arguments["NAME"]
-    call.client.user_change_password(name, password_for(call, name))
+    call.client.user_change_password(name, password_for(call, without_password(name)))
     call.show_ok()
 
 

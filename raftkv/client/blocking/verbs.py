@@ -1508,7 +1508,8 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([USER_DELETE, 0, name], timeout)
+        with auth_requests.hiding_password(name):
+            self._write([USER_DELETE, 0, name], timeout)
 
     def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change the password of a user, and end the user's logins.
@@ -1523,7 +1524,8 @@ class Verbs(Writes):
             InvalidRequest: The user was added without a password, or the password has more than 1,024 bytes.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([USER_CHANGE_PASSWORD, 0, name, self._kv_engine.hash(password)], timeout)
+        with auth_requests.hiding_password(name):
+            self._write([USER_CHANGE_PASSWORD, 0, name, self._kv_engine.hash(password)], timeout)
 
     def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """List the roles of a user.
@@ -1539,7 +1541,8 @@ class Verbs(Writes):
             UserNotFound: The user does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return list(self._read([USER_GET, 0, name], False, timeout)[2])
+        with auth_requests.hiding_password(name):
+            return list(self._read([USER_GET, 0, name], False, timeout)[2])
 
     def user_list(self, *, timeout: float | None = None) -> list[str]:
         """List the users.
@@ -1570,7 +1573,8 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([USER_GRANT_ROLE, 0, user, role], timeout)
+        with auth_requests.hiding_password(user):
+            self._write([USER_GRANT_ROLE, 0, user, role], timeout)
 
     def user_revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
         """Take a role away from a user.
@@ -1586,7 +1590,8 @@ class Verbs(Writes):
             PermissionDenied: Authentication is enabled, and the user lacks the role root.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
+        with auth_requests.hiding_password(user):
+            self._write([USER_REVOKE_ROLE, 0, user, role], timeout)
 
     def role_add(self, role: str, *, timeout: float | None = None) -> None:
         """Add a role, which has no permissions yet.

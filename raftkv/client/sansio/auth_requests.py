@@ -1,10 +1,12 @@
 """Builds the commands for users and roles, and turns their answers into named tuples. Both clients use it."""
 
+from contextlib import contextmanager
 from types import EllipsisType
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Iterator, Literal, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.requests import Bytes, bounds
-from raftkv.errors import InvalidRequest
+from raftkv.common.input_text import without_password
+from raftkv.errors import InvalidRequest, UserNotFound
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.users import (
     READ,
@@ -81,3 +83,15 @@ def permissions(answer: Answer) -> list[Permission]:
 
 def auth_status(answer: Answer) -> AuthStatus:
     return AuthStatus(answer[2], answer[3])
+
+
+@contextmanager
+def hiding_password(user: str) -> Iterator[None]:
+    """Keep the password out of the error for an unknown user whose name was given as NAME:PASSWORD."""
+    try:
+        yield
+    except UserNotFound as error:
+        if ":" not in user:
+            raise
+        text = f"there is no user {without_password(user)!r}; give the name without a password"
+        raise UserNotFound(text, may_have_happened=error.may_have_happened) from None

@@ -38,9 +38,10 @@ def split_endpoints(endpoints: str | Sequence[str]) -> list[str]:
     """Split the endpoints at commas. Raises ConfigError for other types, such as None from an unset variable."""
     given = [endpoints] if isinstance(endpoints, str) else endpoints
     try:
-        return [part for endpoint in given for part in endpoint.split(",")]
+        # An endpoint with a login is refused later. It is not split, because its password may contain a comma.
+        return [part for endpoint in given for part in ([endpoint] if "@" in endpoint else endpoint.split(","))]
     except (TypeError, AttributeError):
-        text = f"endpoints must be a text such as 'a:2379,b:2379', or several, not {endpoints!r}"
+        text = f"endpoints must be a text such as 'a:2379,b:2379', or several, not {without_login(repr(endpoints))}"
         raise ConfigError(text) from None
 
 
@@ -255,6 +256,10 @@ class ClusterView:
     def member_at(self, address: str) -> NodeId:
         """The member that answered at this address, or NO_NODE."""
         return self._member_of.get(address, NO_NODE)
+
+    def has_member_at(self, address: str) -> bool:
+        """Whether a current member of this client's cluster has answered at this address, or advertises it."""
+        return self.member_at(address) in self.members or any(peer.address == address for peer in self.members.values())
 
     def is_unreachable(self, address: str, now: float) -> bool:
         health = self._health.get(address)

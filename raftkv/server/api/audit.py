@@ -9,6 +9,7 @@ from collections import OrderedDict
 from functools import partial
 from typing import Any, Callable, Final, NamedTuple, Sequence
 
+from raftkv.common.input_text import without_password
 from raftkv.common.printable import json_line
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.service import Service
@@ -167,6 +168,9 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
         outcome, reason = audit_log.REFUSED, answer[1]
     row = AUDITED[command[0]]
     subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
+    # A name may be NAME:PASSWORD by mistake. It is shown in full only if a user of that name has existed before.
+    if row.action.startswith("user.") and (outcome != audit_log.DONE or command[0] == users.USER_ADD):
+        subject = without_password(subject if type(subject) is str else json_line(subject))
     if command[0] == protocol.MOVE_LEADER and not subject and answer[0] == OK and answer[1]["leader"]:
         subject = answer[1]["leader"]["name"]  # The request named no target, so show the new leader.
     details = {name: _plain(command[place]) for name, place in row.details.items() if place < len(command)}
