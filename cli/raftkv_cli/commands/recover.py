@@ -209,6 +209,7 @@ def report(call: Call, done: "Recovery") -> None:
     document = {
         "name": name,
         "id": done.membership.node_id,
+        "id_text": str(done.membership.node_id),
         "revision": revision,
         "applied_index": done.applied_index,
         "backup": str(done.backup),

@@ -102,14 +102,22 @@ def save_making_room(call: Call, path: str, deleted: list[Path]) -> Mapping[str,
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             count = len(deleted)
-            backup_folder.make_room(folder, keep_seconds, deleted.append, newest)
+            if cluster_id := cluster_id_at(call):
+                backup_folder.make_room(folder, cluster_id, keep_seconds, deleted.append, newest)
             if len(deleted) == count:
                 raise Failed(
                     f"no backup was saved in {folder}: {error.strerror}, and --keep allows no further deletion. "
                     "Enlarge the volume, shorten --keep, or delete the files there that `raftkv snapshot status` "
-                    "refuses"
+                    "refuses or that are of an earlier cluster"
                 ) from None
             write_message(call.verb, f"{folder} is full: deleted {len(deleted) - count} expired backups to make room")
+
+
+def cluster_id_at(call: Call) -> int:
+    """The id of the cluster at the endpoints, or 0 if its members do not tell one."""
+    with open_client(call.settings) as client:
+        ids = {int(row.get("cluster_id") or "0", 16) for row in client.status()} - {0}
+    return ids.pop() if len(ids) == 1 else 0
 
 
 def save_file(call: Call, path: str) -> Mapping[str, Any]:
@@ -239,6 +247,7 @@ def restore(call: Call) -> None:
     document = {
         "name": member.name,
         "id": member.node_id,
+        "id_text": str(member.node_id),
         "cluster_name": member.cluster_name,
         "source_cluster_name": done.source_cluster,
         "revision": done.revision,
@@ -287,7 +296,12 @@ ACTIONS = {
         "save all data to a file",
         (Argument("FILE", "the new file; a folder gets a file that is named after the time; - is standard output"),),
         (
-            Option("--keep", "with a folder: then delete backups that are older", "TIME", convert=keeping_time),
+            Option(
+                "--keep",
+                "with a folder: then delete this cluster's backups that are older",
+                "TIME",
+                convert=keeping_time,
+            ),
             Option("--stale", "in an emergency, take what a member has, although no quorum confirms it"),
         ),
         "It takes the first of --endpoints whose member a quorum confirms to be current.",

@@ -12,7 +12,7 @@ import shutil
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, Iterator, Mapping, Sequence
+from typing import Final, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.common.units import Index, Revision, Term
@@ -35,8 +35,8 @@ from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
-from raftkv.server.store.meta import load_cluster, load_state
-from raftkv.server.store.new_cluster import reset_to_new_cluster
+from raftkv.server.store.meta import Predecessor, load_cluster, load_state
+from raftkv.server.store.new_cluster import lineage, reset_to_new_cluster
 from raftkv.server.store.snapshot import write
 from raftkv.server.store.store import Store
 from raftkv.server.support.repairs import REPLACE_MEMBER
@@ -328,7 +328,7 @@ def _apply_rest(keyspace: Keyspace, recovered: Recovered, limits: Limits) -> Non
     for entry in recovered.entries:
         if entry.index <= store.applied_index:
             continue
-        store.apply(entry)
+        store.apply(entry, is_awaited=False)
         if not store.has_room:
             _commit(store)
     _commit(store)
@@ -380,26 +380,41 @@ def restore(
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
     # The file is verified first, so a rejected file leaves no directory behind.
     with open_source(backup, limits, with_users=keep_users) as source, contextlib.closing(DataDirectory(path)) as old:
-        replaced_revision = _revision_in(old, limits)
+        replaced = _read_replaced(old, limits)
         node_id = secrets.randbits(63) or 1
         cluster = cluster_name or source.cluster_name
         new = Membership(cluster, name, node_id, secrets.randbits(62) or 1, {name: ""}, ids={name: node_id})
         keeps_revision = source.is_etcd and not raises_revision
         with _building(path) as fresh:
-            recovery = _extract(
-                source, fresh, new, limits, keep_users, at_least or {}, keeps_revision, replaced_revision
-            )
+            recovery = _extract(source, fresh, new, limits, keep_users, at_least or {}, keeps_revision, replaced)
             audit_notes.leave(path, fresh.path, "restore", backup, revision=recovery.revision, keep_users=keep_users)
         return replace(recovery, backup=begin_replacement(path))
 
 
-def _revision_in(directory: DataDirectory, limits: Limits) -> Revision:
-    """The revision of the store of a stopped member; 0 if it has none, or one that cannot be read."""
-    with contextlib.suppress(RaftKVError, OSError):
-        if _has_store_file(directory):
-            with contextlib.closing(Store.open(_open_keyspace(directory, limits), limits)) as store:
-                return store.revision
-    return 0
+class _Replaced(NamedTuple):
+    """What a restore must know of the data that it replaces. `notes` are for the operator."""
+
+    revision: Revision = 0
+    clusters: Sequence[Predecessor] = ()
+    notes: Sequence[str] = ()
+
+
+_NOTHING: Final = _Replaced()
+
+
+def _read_replaced(directory: DataDirectory, limits: Limits) -> _Replaced:
+    """Read the store of a stopped member, if it has one."""
+    try:
+        if not _has_store_file(directory):
+            return _NOTHING
+        with contextlib.closing(Store.open(_open_keyspace(directory, limits), limits)) as store:
+            return _Replaced(store.revision, lineage(store.keyspace, time.time_ns() // 1000))
+    except (RaftKVError, OSError):
+        text = (
+            "the revision of the replaced data cannot be read. If it had 16 digits and the new one has fewer, see "
+            '"Revisions after a restore" in docs/reference/operations.md before you start this member'
+        )
+        return _Replaced(notes=[text])
 
 
 def _has_no_member(path: Path) -> bool:
@@ -416,12 +431,12 @@ def _extract(
     keep_users: bool,
     at_least: Mapping[str, int],
     keeps_revision: bool,
-    replaced_revision: Revision,
+    replaced: _Replaced,
 ) -> Recovery:
     raised = {name: max(needed, at_least.get(name, 0)) for name, needed in source.limits_needed.items()}
     source.write_store(fresh.store_file)
     with contextlib.closing(LmdbKeyspace.open(str(fresh.store_file), limits)) as keyspace:
-        keeps_revision = keeps_revision and replaced_revision <= load_state(keyspace).revision
+        keeps_revision = keeps_revision and replaced.revision <= load_state(keyspace).revision
         _reset_to_new_cluster(
             keyspace,
             fresh,
@@ -430,7 +445,7 @@ def _extract(
             keep_users=keep_users,
             at_least={**at_least, **raised},
             keeps_revision=keeps_revision,
-            replaced_revision=replaced_revision,
+            replaced=replaced,
         )
         store = Store.open(keyspace, limits)
         size_bytes = store.db_size_in_use_bytes
@@ -445,7 +460,7 @@ def _extract(
         source_cluster=None if source.is_etcd else source.cluster_name,
         is_verified=source.has_checksum,
         limits_raised=raised,
-        notes=source.notes,
+        notes=[*source.notes, *replaced.notes],
         size_bytes=size_bytes,
         keeps_revision=keeps_revision,
     )
@@ -460,7 +475,7 @@ def _reset_to_new_cluster(
     keep_users: bool,
     at_least: Mapping[str, int] | None = None,
     keeps_revision: bool = False,
-    replaced_revision: Revision = 0,
+    replaced: _Replaced = _NOTHING,
 ) -> None:
     former = load_cluster(keyspace, Settings()).members.values()
     save_former_addresses(fresh.path, [member["address"] for member in former if member["address"]])
@@ -475,6 +490,7 @@ def _reset_to_new_cluster(
         keep_users=keep_users,
         at_least=at_least,
         keeps_revision=keeps_revision,
-        replaced_revision=replaced_revision,
+        replaced_revision=replaced.revision,
+        replaced_clusters=replaced.clusters,
         now_us=time.time_ns() // 1000,
     )

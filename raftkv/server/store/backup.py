@@ -23,7 +23,7 @@ from raftkv.errors import ConfigError, Corruption
 from raftkv.server.store.keyspace.keyspace import HEAD
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, read_meta
-from raftkv.server.store.meta import load_cluster, load_state
+from raftkv.server.store.meta import Predecessor, load_cluster, load_predecessors, load_state
 from raftkv.server.support.private_files import private
 from raftkv.wire.backup import MAGIC, TRAILER, TRAILER_BYTES
 from raftkv.wire.settings import Settings
@@ -61,6 +61,7 @@ class BackupInfo:
     size_bytes: int
     sha256: str
     has_checksum: bool
+    predecessors: list[Predecessor]
 
 
 class BackupWriter:
@@ -237,6 +238,7 @@ def inspect(path: str) -> BackupInfo:
             size_bytes,
             sha256,
             has_checksum=size_bytes < os.path.getsize(path),
+            predecessors=load_predecessors(keyspace),
         )
     finally:
         keyspace.close()

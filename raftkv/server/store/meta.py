@@ -1,10 +1,11 @@
 """The state record and the cluster record in table META. They are written in the same transaction as the data.
 
 If the applied index were saved separately from the data, members could diverge after a crash (etcd#13766).
+A third record lists the clusters that this one continues. Only a restore or a recovery writes it.
 """
 
 from dataclasses import astuple, dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -17,6 +18,7 @@ from raftkv.wire.versions import FIRST_FORMAT, NEWEST_FORMAT
 
 STATE_KEY: Final = b"state"
 CLUSTER_KEY: Final = b"cluster"
+PREDECESSORS_KEY: Final = b"predecessors"
 
 
 @dataclass(slots=True)
@@ -62,3 +64,17 @@ def load_cluster(keyspace: Keyspace, settings: Settings) -> Cluster:
     """The cluster record as last committed. If there is none, a record with the given settings and no id."""
     data = keyspace.get(META, CLUSTER_KEY)
     return Cluster(settings) if data is None else unpack_cluster(data)
+
+
+class Predecessor(NamedTuple):
+    """A cluster whose data this cluster took over or replaced at the Unix time `ended_us`."""
+
+    cluster_id: int
+    cluster_name: str
+    ended_us: int
+
+
+def load_predecessors(keyspace: Keyspace) -> list[Predecessor]:
+    """The predecessors of the cluster, oldest first. Restores by versions up to 0.5 have recorded none."""
+    data = keyspace.get(META, PREDECESSORS_KEY)
+    return [] if data is None else [Predecessor(*fields[:3]) for fields in msgpack.unpackb(data)]

@@ -4,13 +4,14 @@ import os
 import time
 from hashlib import sha256
 
+import msgpack
 import pytest
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.server.store.backup import BackupWriter
 from raftkv.server.store.keyspace.keyspace import META, TableChange
 from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
-from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.server.store.meta import CLUSTER_KEY, PREDECESSORS_KEY, STATE_KEY, load_cluster, load_state
 from raftkv.wire.backup import trailer
 from raftkv.wire.settings import Settings
 from raftkv_cli import backup_folder, progress
@@ -29,12 +30,15 @@ def named(folder, days, pattern=backup_folder.FILE_NAME):
     return folder / time.strftime(pattern, time.gmtime(time.time() - days * DAY_S))
 
 
-def save(path, cluster_id=OURS, revision=10, index=5):
+def save(path, cluster_id=OURS, revision=10, index=5, name="prod", predecessors=()):
     store = path.parent.parent / f"store-{path.name}"
     keyspace = LmdbKeyspace.open(str(store), Limits(map_bytes=16 * MIB))
     state, cluster = load_state(keyspace), load_cluster(keyspace, Settings())
     state.applied_index, state.revision, cluster.cluster_id = index, revision, cluster_id
-    keyspace.commit([TableChange(META, [(CLUSTER_KEY, cluster.pack()), (STATE_KEY, state.pack())], [])])
+    cluster.cluster_name = name
+    ended = [(its_id, "prod", int((time.time() - days * DAY_S) * 1e6)) for its_id, days in predecessors]
+    records = [(CLUSTER_KEY, cluster.pack()), (PREDECESSORS_KEY, msgpack.packb(ended)), (STATE_KEY, state.pack())]
+    keyspace.commit([TableChange(META, records, [])])
     keyspace.close()
     writer = BackupWriter(str(path))
     writer.write(store.read_bytes() + trailer(store.stat().st_size, sha256(store.read_bytes()).digest()))
@@ -43,13 +47,13 @@ def save(path, cluster_id=OURS, revision=10, index=5):
 
 
 def test_keep_deletes_only_what_a_better_backup_replaces(folder):
-    new = save(named(folder, 8))  # it took longer than --keep
+    new = save(named(folder, 8), predecessors=[(OTHER, 10.5)])  # it took longer than --keep
     replaced = [save(named(folder, 9)), save(named(folder, 10), revision=9), save(named(folder, 11), OTHER, 70)]
     recent = [save(named(folder, 6)), save(named(folder, -1))]
     needed = {
         save(named(folder, 12), revision=11): "revision 11",
         save(named(folder, 13), revision=12): "revision 12",
-        save(named(folder, 14), OTHER, 80): "another cluster",
+        save(named(folder, 14), OTHER, 80): "before a restore",
         save(named(folder, 15), THIRD, 2): "another cluster",
         save(named(folder, 16), cluster_id=0, index=0): "is empty",
         named(folder, 17): "not a raftkv backup",
@@ -67,18 +71,34 @@ def test_keep_deletes_only_what_a_better_backup_replaces(folder):
     assert not any(file.exists() for file in replaced)
 
 
+@pytest.mark.parametrize(
+    ("name", "predecessors"),
+    [("prod", []), ("test", []), ("test", [(OTHER, 1)]), ("prod", [(OTHER, 20)])],
+    ids=["the same name", "another name", "a renamed copy", "a copy beside its original"],
+)
+def test_keep_spares_all_backups_of_other_clusters(folder, name, predecessors):
+    theirs = [save(named(folder, days), OTHER) for days in (0.5, 8, 9, 10)]
+    backup_folder.make_room(folder, OURS, 7 * DAY_S, print)
+    new, second, third = (save(named(folder, days), name=name, predecessors=predecessors) for days in (1, 11, 12))
+    kept = backup_folder.delete_expired(new, OURS, 10, 7 * DAY_S, newest=2)
+    assert set(folder.iterdir()) == {*theirs, new, second} and not third.exists()
+    assert list(kept) == [theirs[1]] and "another cluster" in kept[theirs[1]]
+    backup_folder.make_room(folder, OURS, 7 * DAY_S, print)
+    assert set(folder.iterdir()) == {*theirs, new}
+
+
 def test_making_room_leaves_the_newest_intact_backup_however_old(folder):
     damaged = named(folder, 8)
     damaged.write_text("cut")
     deleted = []
-    backup_folder.make_room(folder, 7 * DAY_S, deleted.append)
+    backup_folder.make_room(folder, OURS, 7 * DAY_S, deleted.append)
     intact, *expired = (save(named(folder, days)) for days in (9, 10, 11))
     needed = [save(named(folder, 12), revision=11), save(named(folder, 13), OTHER)]
-    backup_folder.make_room(folder, 7 * DAY_S, deleted.append, newest=6)
-    backup_folder.make_room(folder, 20 * DAY_S, deleted.append)
+    backup_folder.make_room(folder, OURS, 7 * DAY_S, deleted.append, newest=6)
+    backup_folder.make_room(folder, OURS, 20 * DAY_S, deleted.append)
     assert not deleted
     for _ in range(2):
-        backup_folder.make_room(folder, 7 * DAY_S, deleted.append)
+        backup_folder.make_room(folder, OURS, 7 * DAY_S, deleted.append)
         assert set(folder.iterdir()) == {damaged, intact, *needed} and sorted(deleted) == sorted(expired)
 
 
