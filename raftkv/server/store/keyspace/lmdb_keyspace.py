@@ -17,6 +17,7 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
+from math import inf
 from operator import itemgetter
 from pathlib import Path
 from threading import Lock
@@ -47,6 +48,9 @@ _DAMAGED = (
 _ENDED_BY_DAMAGE = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV)
 _EXIT_DAMAGED = 3
 _STOP_SECONDS = 10
+# A write by another program cannot be told from those of a commit. So once a commit has written for this long, reads
+# verify their pages. If it takes _STOP_SECONDS, they go on doing so until the scrub has verified the whole file.
+_STALL_SECONDS = 1.0
 _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # Reader slots are used by the event loop, by copies, and by processes that inspect the file.
@@ -115,6 +119,8 @@ class LmdbKeyspace:
         # The current period between commits. It is None while a commit writes to the file, and if the file is not open
         # for writing.
         self._idle: _IdlePeriod | None = None
+        self._writing_since = inf  # When the running commit began to write to the file.
+        self._is_stalled = False  # Whether that was more than _STALL_SECONDS ago at the last check.
         # `_foreign_writes` counts the writes to the file by other programs. `_compared_writes` is how many of them were
         # followed by a complete scrub, the background pass (`check`) that verifies the checksums of all pages.
         self._foreign_writes = self._compared_writes = 0
@@ -189,7 +195,7 @@ class LmdbKeyspace:
         except lmdb.Error as error:
             raise _store_error(error, self.path) from error
         is_slow = perf_counter() - began > _FROM_MEMORY_SECONDS_MAX
-        if is_slow or self._is_scrubbing or self._foreign_writes != self._compared_writes:
+        if is_slow or self._is_scrubbing or self._is_stalled or self._foreign_writes != self._compared_writes:
             self._check_read(table, key, key, beside=0)
         return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
 
@@ -204,7 +210,7 @@ class LmdbKeyspace:
         except lmdb.Error as error:
             raise _store_error(error, self.path) from error
         is_slow = perf_counter() - began > _FROM_MEMORY_SECONDS_MAX
-        if is_slow or self._is_scrubbing or self._foreign_writes != self._compared_writes:
+        if is_slow or self._is_scrubbing or self._is_stalled or self._foreign_writes != self._compared_writes:
             self._check_read(table, start, start)
         if following is not None and len(following) == SHARED_KEY_BYTES:
             return not self.keys(table, start, end, 1)[0]
@@ -214,9 +220,10 @@ class LmdbKeyspace:
         """Check whether another program has written to the file since the last commit.
 
         If so, no page in memory can be trusted until the scrub (the background check, see `check`) has verified all
-        pages. If the other program writes during a commit, only the scrub notices it.
+        pages. If the other program writes during a commit of usual length, only the scrub notices it.
         """
         idle = self._idle
+        self._is_stalled = idle is None and perf_counter() - self._writing_since > _STALL_SECONDS
         if idle is None:
             return
         try:
@@ -235,9 +242,11 @@ class LmdbKeyspace:
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
         """Verify the checksums of the pages that the last read used, if they may be damaged. Raises Corruption.
 
-        They may be damaged if the read went to the disk, if another program has written to the file, or if the scrub
-        (the background check of all pages) is loading pages that it has not verified yet. Otherwise the pages were
-        verified earlier, and the scrub will verify them again. See `read_between` for the arguments.
+        They may be damaged if the read went to the disk, if another program has written to the file, if a commit is
+        stalled, or if the scrub (the background check of all pages) is loading pages that it has not verified yet.
+        Otherwise the pages were verified earlier, and the scrub will verify them again.
+
+        See `read_between` for the arguments.
         """
         self._notice_foreign_writes()
         # A read-only file such as a backup has no page checksums. The early return also lets such a file be read on
@@ -246,7 +255,7 @@ class LmdbKeyspace:
             return
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
-        if is_trusted and not self._is_scrubbing:
+        if is_trusted and not (self._is_scrubbing or self._is_stalled):
             return
         try:
             self._sums.check_between(self._trees, TABLE_NAMES[table], start, end, beside=beside, values=values)
@@ -356,6 +365,8 @@ class LmdbKeyspace:
                 raise disk_error(error, self.path) from error
             finally:
                 if self._idle is None:
+                    if perf_counter() - self._writing_since > _STOP_SECONDS:
+                        self._foreign_writes += 1
                     self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
             self._sums.on_commit()
 
@@ -364,8 +375,10 @@ class LmdbKeyspace:
 
         Writes by other programs are noticed only during an idle period, so this is called as late as possible.
         """
-        self._notice_foreign_writes()
-        self._idle = None
+        if self._idle is not None:
+            self._notice_foreign_writes()
+            self._writing_since = perf_counter()
+            self._idle = None
 
     def stop_commits(self) -> None:
         """Wait for a running commit and block all later ones. Call it before a repair after which the process exits.
