@@ -19,7 +19,7 @@ from typing import Any, Callable, Coroutine, Final, Iterable
 from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.recipes.base.adapter import GuardedOperations
-from raftkv.client.recipes.base.outages import Expiring, while_valid
+from raftkv.client.recipes.base.outages import Expiring, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
 from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
@@ -85,8 +85,8 @@ class JobHost:
     async def run(self, kv: AsyncClient, on_started: Callable[[], None]) -> None:
         """Take part in the job until the task is cancelled.
 
-        Raises LockLost when the job has ended, and InvalidRequest if it has different options. Until `on_started` is
-        called, any other error is raised, too.
+        Raises LockLost when the job has ended, InvalidRequest if it has different options, and ClusterMismatch if
+        another cluster has replaced its own. Until `on_started` is called, any other error is raised, too.
         """
         self._kv, self._generation = kv, Generation(kv, self._job)
         self._round = Round(kv, self._job + SUFFIX, 0, JOB_TTL_S)
@@ -135,6 +135,7 @@ class JobHost:
             except RaftKVError as error:
                 if isinstance(error, InvalidRequest) or error.details.get(ENDED) or not self._has_started:
                     raise
+                await raise_if_replaced(kv, error)
                 if self._outage_began_s is None:
                     self._outage_began_s = _now_s()
                     logger.warning("job %r: this lighthouse joins again: %s", self._job, error.message)

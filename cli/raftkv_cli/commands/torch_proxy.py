@@ -7,13 +7,14 @@ from typing import Any
 
 from raftkv.client.sansio.endpoints import split_address
 from raftkv.common.queued_output import queue_output
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, RaftKVError
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
 from raftkv_cli.extras import require_posix
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least, positive_seconds
 
 DEFAULT_LISTEN = "127.0.0.1:29500"
+CHECK_SECONDS = 5.0
 
 
 def run(call: Call) -> None:
@@ -37,8 +38,10 @@ def listen_address(text: str) -> tuple[str, int]:
 
 
 async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[str, Any]) -> None:
-    """Serves until SIGINT or SIGTERM."""
+    """Serves until SIGINT or SIGTERM. Raises ClusterMismatch if another cluster replaces its own."""
     import raftkv
+    from raftkv.client.recipes.base.outages import raise_if_replaced
+    from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 
     # The proxy does not need torch. Block the import, which raftkv.torch would attempt in order to register its init
     # method, and which takes seconds.
@@ -50,13 +53,22 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, end.set)
     arguments["timeout"] = call.seconds("--timeout", CALL_TIMEOUT_S)
+
+    async def check_cluster() -> None:
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            try:
+                await kv.ping(timeout=CHECK_SECONDS)
+            except RaftKVError as error:
+                await raise_if_replaced(kv, error)
+
     async with (
         raftkv.connect(**arguments) as kv,
         kv.rendezvous(run_id, call.number("--round"), ttl=call.seconds("--ttl", 30.0)) as store,
         Proxy(store, host, port) as proxy,
     ):
         print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
-        await end.wait()
+        await side_by_side(end.wait(), check_cluster())
 
 
 VERB = Verb(

@@ -22,7 +22,7 @@ from raftkv.client.recipes.jobs.fleet.machine import Machine, Started
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.common.printable import printable
-from raftkv.errors import LeaseNotFound, PermissionDenied, RaftKVError
+from raftkv.errors import ClusterMismatch, LeaseNotFound, PermissionDenied, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import text_of
@@ -127,6 +127,21 @@ async def serve(
         setup = setup._replace(guards=await guards.take(guards.guards_of(members, setup.machine, gpus.uuids), opened))
         machine = Machine(kv, queues, **options)
         received: list[int] = []
+        mismatches: list[ClusterMismatch] = []
+
+        def on_replaced(error: ClusterMismatch) -> None:
+            if not setup.stopping.is_set():
+                mismatches.append(error)
+                setup.say("stopping the jobs, because another cluster answers, as after a restore")
+                setup.stopping.set()
+                machine.stop()
+
+        async def serve_logs(name: str) -> None:
+            try:
+                await server.serve(prefix_of(name), launch.log_directory(setup.logs, name))
+            except ClusterMismatch as error:
+                on_replaced(error)
+                await asyncio.Future()  # returning would cancel the jobs within their grace period
 
         def stop(number: int) -> None:
             if not should_count(number, received):
@@ -143,9 +158,11 @@ async def serve(
                 asyncio.get_running_loop().add_signal_handler(number, stop, number)
         written: set[str] = set()
         server = LogServer(kv, setup.machine, written)
-        serving = [server.serve(prefix_of(name), launch.log_directory(setup.logs, name)) for name in queues]
         notice = PoolNotice(kv, options["pool"])
-        await side_by_side(run_jobs(setup, machine, gpus, notice, idle_timeout, written), *serving)
+        running = run_jobs(setup, machine, gpus, notice, idle_timeout, written, on_replaced)
+        await side_by_side(running, *map(serve_logs, queues))
+        if mismatches:
+            raise Failed(f"{mismatches[0].code}: {mismatches[0].message}; start this worker again")
         if not received:
             setup.say("ending, because no job has run within --idle-timeout")
 
@@ -167,7 +184,13 @@ class PoolNotice:
 
 
 async def run_jobs(
-    setup: Setup, machine: Machine, gpus: Gpus, notice: PoolNotice, idle_timeout: float | None, written: set[str]
+    setup: Setup,
+    machine: Machine,
+    gpus: Gpus,
+    notice: PoolNotice,
+    idle_timeout: float | None,
+    written: set[str],
+    on_replaced: Callable[[ClusterMismatch], None],
 ) -> None:
     """Runs the machine, and tells it which of its GPUs are lost. Keeps the logs of its running jobs in `written`."""
 
@@ -188,7 +211,7 @@ async def run_jobs(
             await side_by_side(gpus.check(on_change), setup.stopping.wait())
 
     machine.set_lost_devices(gpus.lost, gpus.problem)
-    await side_by_side(machine.run(run_job, idle_timeout), gpus.keep_checking(on_change))
+    await side_by_side(machine.run(run_job, idle_timeout, on_replaced), gpus.keep_checking(on_change))
 
 
 async def end_old_jobs(setup: Setup, grace_seconds: float) -> list[state.Record]:

@@ -56,6 +56,12 @@ STALE_LOGINS: Final = frozenset({"auth_old_revision", "user_empty"})
 """The login of the connection is no longer valid: a client with a user logs in again."""
 REFUSED_LOGINS: Final = frozenset({"auth_failed", "no_password_user"})
 """The login is refused, and other members would refuse it as well."""
+REPLACED: Final = "replaced"
+"""The detail of a ClusterMismatch which says that another cluster has taken the place of the client's own.
+
+It answers at all endpoints, or at the address of a member while no other member answers. Without this detail, the call
+may only have met a stray endpoint during an outage.
+"""
 
 
 class Send(NamedTuple):
@@ -520,6 +526,7 @@ class Retry:
         self._cluster_view.on_mismatch(address, now)
         if all(endpoint in self._mismatches for endpoint in self._cluster_view.endpoints):
             mismatch.may_have_happened = self.uncertain
+            mismatch.details = {**mismatch.details, REPLACED: True}
             return Stop(mismatch)
         return self._next_attempt(now)
 
@@ -628,16 +635,17 @@ class Retry:
         return Wait(now + pause_s if now + pause_s < self.deadline - BACKOFF_S_MIN else self.deadline)
 
     def _expired(self, now: float) -> Stop:
-        return Stop(
-            timeout_error(
-                self._errors,
-                timeout_s=self.deadline - self._started_at,
-                is_write=self._is_write,
-                uncertain=self.uncertain,
-                reached=self.reached,
-                mismatches=self._mismatches,
-            )
+        error = timeout_error(
+            self._errors,
+            timeout_s=self.deadline - self._started_at,
+            is_write=self._is_write,
+            uncertain=self.uncertain,
+            reached=self.reached,
+            mismatches=self._mismatches,
         )
+        if isinstance(error, ClusterMismatch) and any(map(self._cluster_view.has_member_at, self._mismatches)):
+            error.details[REPLACED] = True
+        return Stop(error)
 
     @property
     def _is_write(self) -> bool:

@@ -188,19 +188,25 @@ def _refusal(error: RaftKVError, wanted: Revision) -> RaftKVError:
     )
 
 
+REPLACED_S: Final = 15.0
+"""How long a watch looks for its own cluster after it has met another one at the address of a member."""
+
+
 class MemberSelector:
     """Chooses the member that serves the watches: the leader first, then the others.
 
     After a round in which every member has failed, it backs off.
     """
 
-    __slots__ = ("_cluster_view", "_draw", "_mismatches", "_rounds", "_visited")
+    __slots__ = ("_cluster_view", "_draw", "_mismatches", "_replaced_since", "_rounds", "_visited")
 
     def __init__(self, cluster_view: ClusterView, draw: Callable[[], float]) -> None:
         self._cluster_view = cluster_view
         self._draw = draw
         self._visited: set[str] = set()
         self._mismatches: set[str] = set()
+        self._replaced_since: float | None = None
+        """Since when another cluster answers at a member's address, and no member has answered."""
         self._rounds = 0
 
     def choose(self, now: float) -> tuple[str, float]:
@@ -227,12 +233,14 @@ class MemberSelector:
         """The member serves the watches: the next search starts with all members."""
         self._visited.clear()
         self._mismatches.clear()
+        self._replaced_since = None
         self._rounds = 0
 
     def on_failed(self, address: str, now: float, error: RaftKVError) -> RaftKVError | None:
         """The member did not serve the watches.
 
-        Returns an error that ends the search: the login is refused, or every endpoint belongs to another cluster.
+        Returns an error that ends the search: the login is refused, or every endpoint belongs to another cluster, or
+        another cluster has answered at a member's address for REPLACED_S while no member has.
         """
         self._visited.add(address)
         cluster_view = self._cluster_view
@@ -241,7 +249,12 @@ class MemberSelector:
         if isinstance(error, ClusterMismatch):
             cluster_view.on_mismatch(address, now)
             self._mismatches.add(address)
-            return error if self._mismatches >= set(cluster_view.endpoints) else None
+            if self._replaced_since is None and cluster_view.has_member_at(address):
+                self._replaced_since = now
+            is_replaced = self._replaced_since is not None and now >= self._replaced_since + REPLACED_S
+            return error if is_replaced or self._mismatches >= set(cluster_view.endpoints) else None
+        if error.code != "unreachable" or "lacks" in error.details:  # a member has answered
+            self._replaced_since = None
         cluster_view.on_members(hint_of(error)[1])
         if error.code in ("no_quorum", "shutting_down"):
             cluster_view.on_refusal(address, now)

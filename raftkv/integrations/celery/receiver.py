@@ -31,6 +31,7 @@ from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, Ra
 from raftkv.client.process import fork
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.recipes.base import reserve
+from raftkv.client.recipes.base.outages import raise_if_replaced
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import BranchItem
 from raftkv.errors import LeaseNotFound, NoSpace, RaftKVError, WatchCompacted
@@ -245,8 +246,8 @@ class Receiver:
                 if not self._pullers:
                     return  # fanout needs no lease, and gevent's remote control would not connect again
                 raise lost_error() from None
-            except RaftKVError:
-                pass  # no member has answered within the client's timeout
+            except RaftKVError as error:  # usually, no member has answered within the client's timeout
+                await raise_if_replaced(self.kv, error)
             if self._kept is not None:
                 process, row = self._kept
                 row.publish(self._valid_until)

@@ -18,6 +18,8 @@ from celery.utils.log import get_logger
 
 from raftkv import Lock, Put
 from raftkv.client.process.private_names import require
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.outages import raise_if_replaced
 from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, find_broker
 
@@ -95,6 +97,7 @@ class Scheduler(beat.Scheduler):
         except RaftKVError as error:
             logger.warning("beat: this instance does not lead any more: %s", error)
             self._resign()
+            run(raise_if_replaced(blocking(self.kv), error))
             return 1.0
 
     def reserve(self, entry: Any) -> Any:

@@ -14,7 +14,9 @@ from typing import Awaitable, Callable, Final, Protocol, TypeVar
 from raftkv.client.process import clock
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
+from raftkv.client.sansio.retry import REPLACED
 from raftkv.errors import (
+    ClusterMismatch,
     NoSpace,
     OutcomeUnknown,
     RaftKVError,
@@ -27,6 +29,8 @@ from raftkv.errors import (
 PAUSE_S: Final = 1.0
 """The pause between two attempts. An attempt without an answer has already taken the client's timeout."""
 
+_PROBES: Final = 3
+_PROBE_S: Final = 2.0
 _FULL: Final = (NoSpace, TooManyLeases, TooManySessions)
 _UNANSWERED: Final = (OutcomeUnknown, SessionExpired, SessionWindow)
 
@@ -54,6 +58,24 @@ class Expiring:
 def is_temporary(error: RaftKVError) -> bool:
     """Whether a request has failed only because the cluster is unavailable or full, so that a retry can succeed."""
     return error.retryable or isinstance(error, _FULL + _UNANSWERED)
+
+
+async def raise_if_replaced(kv: ClientOperations, error: RaftKVError) -> None:
+    """Raise `error` if it shows that another cluster has replaced the client's own, as after a restore.
+
+    A loop that retries even refusals must call this, because a client never changes its cluster. One ClusterMismatch
+    does not prove it: the call may have met a stray endpoint, also behind a load balancer. So further calls must agree.
+    """
+    if not isinstance(error, ClusterMismatch):
+        return
+    for _ in range(_PROBES):
+        try:
+            await kv.ping(timeout=_PROBE_S)
+            return
+        except RaftKVError as again:
+            if not again.details.get(REPLACED):
+                return
+    raise error
 
 
 async def pause(kv: ClientOperations, seconds: float) -> None:

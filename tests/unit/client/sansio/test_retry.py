@@ -349,6 +349,17 @@ def test_a_cluster_mismatch_is_the_error_when_no_other_member_answers():
     assert "b:1 (connection refused)" in error.message
 
 
+@pytest.mark.parametrize("member", [A, B])
+def test_a_stray_endpoint_in_an_outage_does_not_count_as_a_replaced_cluster(member):
+    view = ClusterView([A, B])
+    view.on_members([Peer(1, "n1", member)])
+    call = retry(view, READ)
+    call.start(100.0)
+    call.on_unreachable(100.0, errors.ClusterMismatch("this is 'dev'"))
+    call.on_unreachable(100.0, Unreachable("connection refused"))
+    assert ("replaced" in call.on_expired(DEADLINE).error.details) == (member == A)
+
+
 def test_an_uncertain_write_ends_with_its_session():
     session = ClientSession(b"s" * 16, ttl_s=1.0)
     session.open(100.0)

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.client.sansio.endpoints import ClusterView, Peer
-from raftkv.client.sansio.watch_state import MemberSelector, WatchState, watch_command
+from raftkv.client.sansio.watch_state import REPLACED_S, MemberSelector, WatchState, watch_command
 from raftkv.errors import (
     ClusterMismatch,
     Compacted,
@@ -101,6 +101,20 @@ def test_the_leader_is_chosen_first_and_rounds_are_separated_by_pauses():
     assert places.on_failed("a:1", 0.0, NoQuorum(details={"members": "nonsense"})) is None
     assert places.choose(0.0)[0] == "b:1", "one that has no quorum comes last"
     assert address
+
+
+@pytest.mark.parametrize(
+    ("address", "others", "ends"),
+    [("a:1", Unreachable(), True), ("a:1", NoQuorum(), False), ("stray:1", Unreachable(), False)],
+)
+def test_the_search_ends_when_only_another_cluster_answers_at_the_address_of_a_member(address, others, ends):
+    view = ClusterView(["a:1", "b:1", "stray:1"])
+    view.on_members([Peer(1, "a", "a:1"), Peer(2, "b", "b:1")])
+    places = MemberSelector(view, lambda: 0.5)
+    for now in (0.0, REPLACED_S - 1):
+        assert places.on_failed(address, now, ClusterMismatch()) is None
+        assert places.on_failed("b:1", now, others) is None
+    assert (places.on_failed(address, REPLACED_S, ClusterMismatch()) is not None) == ends
 
 
 def test_the_search_ends_when_every_endpoint_belongs_to_another_cluster():

@@ -6,7 +6,7 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine
 
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.outages import PAUSE_S, pause
+from raftkv.client.recipes.base.outages import PAUSE_S, pause, raise_if_replaced
 from raftkv.client.recipes.base.waiting import OutageLog
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.sansio.txn import Put
@@ -19,7 +19,7 @@ async def keep_trying(
     attempt: Callable[[], Awaitable[None]],
     unless: type[RaftKVError] = ClientClosed,
 ) -> None:
-    """Repeat `attempt` until it returns. Raises only ClientClosed and `unless`.
+    """Repeat `attempt` until it returns. Raises only ClientClosed, `unless`, and a final ClusterMismatch.
 
     Refusals are retried too: an operator can grant a missing permission, and the machine's jobs must continue
     meanwhile.
@@ -31,6 +31,7 @@ async def keep_trying(
         except (ClientClosed, unless):
             raise
         except RaftKVError as error:
+            await raise_if_replaced(kv, error)
             log.on_failure(error)
             await pause(kv, PAUSE_S)
 

@@ -39,7 +39,7 @@ from raftkv.client.recipes.jobs.storage.keys import QUEUED_TABLE, FleetKeys
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, Operation, Put
-from raftkv.errors import ClientClosed, InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
+from raftkv.errors import ClientClosed, ClusterMismatch, InvalidRequest, LeaseNotFound, LockLost, NoSpace, RaftKVError
 
 __all__ = ["Interruption", "Machine", "Started"]
 
@@ -133,14 +133,26 @@ class Machine:
             self._resources = self._resources | {GPU: len(self._devices) - len(self._lost)}
         self._changed.set()
 
-    async def run(self, run_job: RunJob, idle_timeout: float | None = None) -> None:
+    async def run(
+        self,
+        run_job: RunJob,
+        idle_timeout: float | None = None,
+        on_replaced: Callable[[ClusterMismatch], None] | None = None,
+    ) -> None:
         """Call `run_job` for each job, inside the claim's block. A job has its devices until that call returns.
 
         Returns after `stop`, or when there was no job for `idle_timeout` seconds, once all calls have returned. Raises
-        RaftKVError if a queue or the pool cannot be used at the start. After that, it keeps running through all errors.
+        RaftKVError if a queue or the pool cannot be used at the start. After that, it keeps running through all errors
+        except a final ClusterMismatch. That cancels the calls and is raised. With `on_replaced`, it is passed to that
+        function instead, which has to make the calls return.
         """
         try:
-            await side_by_side(self._serve(run_job, idle_timeout), self._stopped.wait())
+            try:
+                await side_by_side(self._serve(run_job, idle_timeout), self._stopped.wait())
+            except ClusterMismatch as error:
+                if on_replaced is None:
+                    raise
+                on_replaced(error)
             await self._leave()
             if self._tasks:
                 await asyncio.wait(self._tasks)

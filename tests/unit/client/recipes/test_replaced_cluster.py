@@ -1,0 +1,34 @@
+"""A loop that retries every refusal ends when another cluster has replaced its own, and only then."""
+
+import pytest
+
+from raftkv.client.recipes.base.outages import raise_if_replaced
+from raftkv.client.sansio.retry import REPLACED
+from raftkv.errors import ClusterMismatch, PermissionDenied, Unreachable
+
+FINAL = ClusterMismatch(details={REPLACED: True})
+
+
+class Pinged:
+    def __init__(self, *errors):
+        self.errors = list(errors)
+
+    async def ping(self, timeout):
+        if error := self.errors.pop(0):
+            raise error
+
+
+async def test_it_ends_if_all_calls_meet_the_other_cluster():
+    with pytest.raises(ClusterMismatch):
+        await raise_if_replaced(Pinged(FINAL, FINAL, FINAL), FINAL)
+
+
+@pytest.mark.parametrize(
+    ("error", "answers"),
+    [(FINAL, [FINAL, FINAL, None]), (FINAL, [Unreachable()]), (FINAL, [ClusterMismatch()]), (PermissionDenied(), [])],
+    ids=["a stray member behind a balancer", "an outage", "a stray endpoint in an outage", "a refusal"],
+)
+async def test_it_goes_on_otherwise(error, answers):
+    kv = Pinged(*answers)
+    await raise_if_replaced(kv, error)
+    assert not kv.errors
