@@ -1,7 +1,7 @@
-"""Buffers a request of the native protocol that has only partly arrived.
+"""Finds the end of a request of the native protocol and counts its items, and buffers it until it is complete.
 
-The bytes are not decoded until the request is complete. A one-byte msgpack item can take 64 bytes of memory once
-decoded, so decoding early would let a client tie up much memory without even logging in.
+No request is decoded before that. A one-byte msgpack item can take 64 bytes of memory once decoded, and the header of
+an array a megabyte. So decoding early would let a client tie up much memory and time without even logging in.
 """
 
 from typing import Final
@@ -9,9 +9,12 @@ from typing import Final
 from raftkv.common.limits import KIB, Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
 from raftkv.errors.base import how_to_raise
+from raftkv.wire.pools import RESOURCES_MAX
 
 OVERHEAD_BYTES: Final = 64 * KIB  # Room for the msgpack envelope of a request, which request_bytes_max does not count.
 _ITEMS_MIN: Final = 8_192
+# The settings of a pool can have two maps of 1,024 entries (machines and quotas), each entry with all resources.
+NATIVE_ITEMS_MIN: Final = _ITEMS_MIN + 2 * 1_024 * (2 + 2 * RESOURCES_MAX)
 
 # The tables map msgpack's type bytes from 0xc0 to 0xdf to a size. In _FIXED it is the size of the value after the type
 # byte. In the others it is the size of the length field.
@@ -36,7 +39,7 @@ _MAPS: Final = {0xDE: 2, 0xDF: 4}
 
 
 def request_items_max(limits: Limits) -> int:
-    """An upper bound for the number of items (fields and list elements) in a valid request."""
+    """The most items (fields and list elements) of a request. The native protocol allows NATIVE_ITEMS_MIN too."""
     return max(_ITEMS_MIN, 2 * limits.keep_alive_leases_max, 2 * limits.wait_keys_max, 64 * limits.txn_operations_max)
 
 
@@ -49,7 +52,7 @@ class RequestPart:
         self.data = bytearray()
         self._limits = limits
         self._bytes_max = limits.frame_bytes_max + OVERHEAD_BYTES
-        self._items_max = request_items_max(limits)
+        self._items_max = max(request_items_max(limits), NATIVE_ITEMS_MIN)
         self._items_left = 1  # The number of msgpack items still to scan. An array or map header adds to it.
         self._position = 0  # The offset of the next item. It may lie beyond the received bytes.
 
@@ -96,7 +99,7 @@ class RequestPart:
             items_left += count - 1
             self._items_max -= count
             if self._items_max < 0:
-                raise RequestTooLarge("the request has more items than any valid one")
+                raise RequestTooLarge("the request has too many items (fields and list elements): split it")
         self._position, self._items_left = position, items_left
         if max(position, size if items_left else 0) > self._bytes_max:
             raise self._too_large()
@@ -112,13 +115,3 @@ class RequestPart:
     def end(self) -> int:
         """Where the request ends, once `add` has returned True."""
         return self._position
-
-
-def end_of_requests(data: bytes | bytearray, count: int, limits: Limits) -> int:
-    """The offset in `data` at which the first `count` requests end. Those requests must be complete."""
-    position = 0
-    for _ in range(count):
-        part = RequestPart(limits)
-        part.add(data[position:])
-        position += part.end
-    return position

@@ -4,6 +4,7 @@ A request of two megabytes can consist of a million empty messages. To decode th
 several seconds.
 """
 
+from contextlib import suppress
 from typing import Any, Final, Mapping
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -14,6 +15,7 @@ from raftkv.server.protocols.budgets.request_part import request_items_max
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
 SMALL_BYTES: Final = 32 * KIB  # A message up to this size is not checked, because it is cheap to decode.
+_DEPTH_MAX: Final = 100  # The decoder refuses deeper nesting.
 _BYTES_OR_TEXT: Final = (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING)
 _NOTHING: Final[Mapping[int, Any]] = {}
 
@@ -59,12 +61,15 @@ def _table(descriptor: Any) -> dict[int, Any]:
 
 
 def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
-    """Whether the message has more than `items_max` items. A malformed one gives False: the decoder reports it."""
+    """Whether the message has more than `items_max` items.
+
+    A malformed part is counted up to its error, and the other parts in full, because the decoder may read them first.
+    """
     parts = [(0, len(data), descriptor)]
-    try:
-        while parts:
-            position, end, descriptor = parts.pop()
-            table = _table(descriptor)
+    while parts:
+        position, end, descriptor = parts.pop()
+        table, groups = _table(descriptor), 0
+        with suppress(IndexError):
             while position < end:
                 tag = data[position]
                 position += 1
@@ -84,7 +89,7 @@ def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
                     if size >= 0x80:
                         size, position = _varint(data, position - 1)
                     if position + size > end:
-                        return False
+                        break
                     inner = table.get(tag >> 3)
                     if inner is _NOTHING:
                         items_max -= size  # Each byte of a packed field may be one number.
@@ -93,10 +98,10 @@ def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
                     position += size
                 elif kind in (1, 5):
                     position += 8 if kind == 1 else 4
+                elif kind in (3, 4) and groups <= _DEPTH_MAX:  # These begin and end a group, which the decoder skips.
+                    groups += 1 if kind == 3 else -1
                 else:
-                    return False
-    except IndexError:
-        return False
+                    break
     return items_max < 0
 
 

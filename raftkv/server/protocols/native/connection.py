@@ -7,7 +7,6 @@ socket pauses while too many requests of the connection are in flight.
 
 import asyncio
 from functools import partial
-from itertools import islice
 from time import perf_counter
 from typing import Any, Callable, Final, Sequence, cast
 
@@ -28,7 +27,7 @@ from raftkv.server.api.admin import HANDLERS, AdminRequest, answer_bytes, handle
 from raftkv.server.api.local import LocalApi
 from raftkv.server.protocols.budgets.answers import AnswerBudget, AnswerHolder
 from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, BufferingConnection
-from raftkv.server.protocols.budgets.request_part import RequestPart, end_of_requests
+from raftkv.server.protocols.budgets.request_part import NATIVE_ITEMS_MIN, RequestPart
 from raftkv.server.protocols.budgets.turns import RequestTurns
 from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
 from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
@@ -118,9 +117,9 @@ _pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
 
 
 class RequestBuffers:
-    """The msgpack unpacker and the memory and time budgets that all native connections of a member share.
+    """The msgpack unpackers and the memory and time budgets that all native connections of a member share.
 
-    An unpacker takes 45 KB, so all connections share one. It holds no partial request between two reads.
+    An unpacker takes 45 KB, so all connections share a pair. They hold no partial request between two reads.
     """
 
     def __init__(
@@ -130,19 +129,20 @@ class RequestBuffers:
         turns: RequestTurns | None = None,
         answer_budget: AnswerBudget | None = None,
     ) -> None:
-        self._limits = limits  # The limits with which the spare unpacker was made.
+        self._limits = limits  # The limits with which the spare unpackers were made.
         self.answer_budget = answer_budget or AnswerBudget()
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.turns = turns or RequestTurns()
-        self.spare: msgpack.Unpacker | None = None
+        self.spare: tuple[msgpack.Unpacker, msgpack.Unpacker] | None = None
         self.last_sender = 0  # The `id()` of the connection that received data last.
 
-    def take_unpacker(self, limits: Limits) -> msgpack.Unpacker:
-        """An unpacker without any data. Put it back as `spare` only if it has consumed all its input."""
-        unpacker, self.spare = self.spare, None
-        if limits is not self._limits:
-            unpacker, self._limits = None, limits
-        return unpacker or new_unpacker(limits)
+    def take_unpackers(self, limits: Limits) -> tuple[msgpack.Unpacker, msgpack.Unpacker]:
+        """Two unpackers without any data. Put them back as `spare` only if they have consumed all their input."""
+        unpackers, self.spare = self.spare, None
+        if unpackers is None or limits is not self._limits:
+            self._limits = limits
+            return new_unpacker(limits), new_unpacker(limits)
+        return unpackers
 
 
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
@@ -294,41 +294,51 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         buffers = self._buffers
         if self._service.limits_in_force.native is not self._limits:
             self._adopt_limits()
-        unpacker = buffers.take_unpacker(self._limits)
-        begin = end = unpacker.tell()
+        unpackers = buffers.take_unpackers(self._limits)
+        scanner, decoder = unpackers
+        begin, size = scanner.tell(), len(data)
+        scanned = decoded = 0  # The offsets in `data` behind the last request that was scanned, and decoded.
         try:
-            unpacker.feed(data)
+            scanner.feed(data)
+            decoder.feed(data)
             while True:
-                decoded_from, received = end, 0
+                ends: list[int] = []
                 messages: list[Any] = []
+                is_incomplete = False
                 try:
-                    for message in islice(unpacker, _DECODED_MAX):
-                        messages.append(message)
-                        end = unpacker.tell()
+                    # `skip` finds the end of a request without building objects. So only complete requests are decoded,
+                    # and the items of a long one are counted first. A short one cannot have too many.
+                    while scanned < size and len(ends) < _DECODED_MAX:
+                        scanner.skip()
+                        scanned = scanner.tell() - begin
+                        if scanned - decoded > NATIVE_ITEMS_MIN:
+                            RequestPart(self._limits).add(data[decoded:scanned])
+                        messages.append(next(decoder))
+                        ends.append(scanned)
+                        decoded = scanned
+                except msgpack.OutOfData:
+                    is_incomplete = True
                 finally:
                     # The requests before a malformed frame are carried out, too.
                     received = self._receive_all(messages)
                 # The time slice is used up, or the connection is at its limits (`_is_full`). The rest is deferred as
                 # bytes, which take less memory than decoded requests.
                 if received < len(messages):
-                    rest = data[decoded_from - begin :]
-                    self._wait(rest[end_of_requests(rest, received, self._limits) :])
+                    self._wait(data[ends[received - 1] :])
                     break
-                # All complete requests were taken. Leftover bytes are the start of an incomplete request. The unpacker
-                # can be reused only if there are none.
-                if len(messages) < _DECODED_MAX:
-                    if end - begin < len(data):
-                        part = self._part = RequestPart(self._limits)
-                        part.add(data[end - begin :])
-                        self._count_held(len(part.data))
-                    else:
-                        buffers.spare = unpacker
+                if is_incomplete:
+                    part = self._part = RequestPart(self._limits)
+                    part.add(data[decoded:])
+                    self._count_held(len(part.data))
+                    break
+                if decoded == size:
+                    buffers.spare = unpackers
                     break
         except RaftKVError as error:
             self._refuse_connection(error)
             return
         except UNREADABLE as error:
-            self._refuse_connection(self._explain(data[end - begin :], error))
+            self._refuse_connection(self._explain(data[decoded:], error))
             return
         self._submit()
 
@@ -525,7 +535,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._receive_lease_request(request_id, timeout_ms, command)
         elif operation in WATCHING and self._transport is not None:
             self._watches = self._watches or NativeWatches(
-                self._service, self._transport, self._answer_now, self._limits
+                self._service, self._transport, self._answer_now, self._limits, self._count_answer
             )
             self._watches.caller, self._watches.limits = self._caller, self._limits
             self._watches.receive(request_id, timeout_ms, command)
@@ -703,8 +713,14 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             # copied.
             answer.encoded = answer.encoded or self._pack(answer)
             self._transport.writelines((b"\x92" + self._pack(request_id), answer.encoded))
+            self._count_answer(len(answer.encoded))
         else:
             self._transport.write(self._pack((request_id, answer)))
+
+    def _count_answer(self, size_bytes: int) -> None:
+        """Count an answer that was just sent against the member's budget, if it is large."""
+        if size_bytes > LARGE_ANSWER_BYTES:
+            self._buffers.answer_budget.hold(self, size_bytes)
 
     def _update_reading(self) -> None:
         if self._transport is None or self._transport.is_closing():

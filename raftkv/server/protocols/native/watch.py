@@ -38,11 +38,14 @@ class NativeWatches:
         transport: asyncio.Transport,
         answer: Callable[[int, Answer], None],
         limits: Limits,
+        on_sent: Callable[[int], None] = lambda _: None,
     ) -> None:
+        """`on_sent` gets the size in bytes of each batch of events."""
         self._watching = service.watch_service
         self._deadline = service.deadline
         self._transport: asyncio.Transport | None = transport
         self._answer = answer
+        self._on_sent = on_sent
         self.limits = limits
         self._opening: set[int] = set()
         self._watchers: dict[int, Any] = {}
@@ -149,6 +152,7 @@ class NativeWatches:
             packed = batch.encoded[ENCODING] = _pack([OK, WATCH_EVENTS, batch.revision, batch.more, batch.items()])
         # 0x92 starts a msgpack array of two items: the watch's id, and the packed events that all watchers share.
         transport.write(b"\x92" + _pack(tag) + packed)
+        self._on_sent(len(packed))
 
     def on_progress(self, tag: int, revision: Revision) -> None:
         self._answer(tag, [OK, WATCH_EVENTS, revision, False, []])

@@ -15,6 +15,8 @@ from typing import Any, Callable, Final, Iterator, NamedTuple, NoReturn
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from raftkv.errors import RequestTooLarge
+
 DEPTH_MAX: Final = 100  # the same limit as in protobuf's parser
 _INTEGER: Final = re.compile(r"[ \t\r\n]*(-?(?:0|[1-9][0-9]*))[ \t\r\n]*")
 _SPACE: Final = " \t\r\n"
@@ -209,6 +211,10 @@ def _mismatch(value: Any, wanted: str) -> NoReturn:
     raise BadJson(f"json: cannot unmarshal {what} into Go value of type {wanted}")
 
 
+# The messages of streams are small. This many brackets, quotes and escapes are far more than a valid one has.
+_STREAM_SIGNS_MAX: Final = 65_536
+
+
 class MessageStream:
     """Splits a request body into its consecutive JSON objects while it arrives."""
 
@@ -216,6 +222,7 @@ class MessageStream:
         self._bytes_max = bytes_max
         self._buffer = bytearray()
         self._scanned = 0
+        self._signs = 0
         self._depth = 0
         self._in_string = False
 
@@ -227,13 +234,13 @@ class MessageStream:
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Add `data` to the buffer, and yield each JSON object that is now complete.
 
-        Raises BadJson on reaching an object that is invalid or too large.
+        Raises BadJson on reaching an object that is invalid or too large, and RequestTooLarge if it has too many items.
         """
         self._buffer += data
         while (end := self._find_end()) is not None:
             found = bytes(self._buffer[:end])
             del self._buffer[:end]
-            self._scanned = 0
+            self._scanned = self._signs = 0
             yield found
         if len(self._buffer) > self._bytes_max:
             raise BadJson(f"a message has more than {self._bytes_max} bytes")
@@ -256,6 +263,9 @@ class MessageStream:
                 break
             at = match.end()
             sign = match[0]
+            self._signs += 1
+            if self._signs > _STREAM_SIGNS_MAX:
+                raise RequestTooLarge()
             if sign == b"\\":
                 at += 1  # This skips the escaped character, which may not have arrived yet.
             elif sign == b'"':

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.common.limits import Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
-from raftkv.server.protocols.budgets.request_part import OVERHEAD_BYTES, RequestPart, end_of_requests, request_items_max
+from raftkv.server.protocols.budgets.request_part import OVERHEAD_BYTES, RequestPart, request_items_max
 
 LIMITS = Limits()
 
@@ -47,11 +47,6 @@ def test_the_end_is_found_wherever_the_request_is_cut(seed):
         begin = end
         assert is_complete == (end >= len(requests[0]))
     assert part.end == len(requests[0])
-
-
-def test_the_end_of_several_requests():
-    requests = [msgpack.packb([number, 0, [1, b"x" * number]]) for number in range(50)]
-    assert end_of_requests(b"".join(requests), 20, LIMITS) == len(b"".join(requests[:20]))
 
 
 SMALL_ITEMS = {

@@ -7,6 +7,7 @@ import pytest
 from raftkv.common.limits import Limits
 from raftkv.errors import RequestTooLarge, TooManyOperations
 from raftkv.server.protocols.etcd.message_items import check_items, check_json_items
+from raftkv.server.protocols.etcd.translate.json_in import MessageStream
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
 LIMITS = Limits()
@@ -58,3 +59,15 @@ def test_too_many_items_in_json():
     with pytest.raises(TooManyOperations):
         check_json_items(json.dumps({"compare": [{}] * MANY}).encode(), rpc.TxnRequest, LIMITS)
     check_json_items(json.dumps({"value": "A" * 2_000_000}).encode(), rpc.PutRequest, LIMITS)
+
+
+@pytest.mark.parametrize(("before", "after"), [(b"\x7b\x7c", b""), (b"", b"\x0f"), (b"", b"\x0a\x7f"), (b"", b"\xff")])
+def test_an_unknown_group_or_a_malformed_end_hides_no_items(before, after):
+    nested = rpc.TxnRequest(success=[rpc.RequestOp(request_txn=INNER)]).SerializeToString()
+    with pytest.raises(TooManyOperations):
+        check_items(before + nested + after, rpc.TxnRequest, LIMITS)
+
+
+def test_too_many_items_in_a_json_stream_are_refused_before_the_message_ends():
+    with pytest.raises(RequestTooLarge):
+        list(MessageStream(4 << 20).feed(b'{"a":[' + b"{}," * MANY))

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import tracemalloc
 from collections.abc import Callable
 from time import perf_counter
 from typing import Any, Iterable
@@ -15,6 +16,7 @@ from raftkv.server.protocols.budgets.turns import RequestTurns
 from raftkv.server.protocols.native import connection as native
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.wire.commands import GET, LEASE_GRANT, PUT, SERIALIZABLE, Answer, decode_batch
+from raftkv.wire.pools import CREATE, POOL_CONFIGURE
 from raftkv.wire.protocol import (
     ACK,
     BACKUP_READ,
@@ -575,5 +577,48 @@ def test_a_request_over_the_limit_is_refused_by_name(run: Run):
             assert (request_id, answer[1]) == (0, "request_too_large")
             assert "request_bytes_max" in answer[3]
             assert client.transport.is_closed
+
+    in_loop(run, scenario)
+
+
+TINY_ITEMS = {
+    "a long list": msgpack.packb([3, 0, [98, [[]] * 100_000]]),
+    "many short lists": msgpack.packb([3, 0, [98, [[{}] * 10] * 8_000]]),
+    "lists that only announce their items": b"\x93\x03\x00" + b"\xdd\x00\x02\x00\x00" * 500,
+}
+
+
+@pytest.mark.parametrize("data", TINY_ITEMS.values(), ids=TINY_ITEMS.keys())
+def test_a_request_of_tiny_items_in_one_read_is_refused_before_it_is_decoded(run: Run, data: bytes) -> None:
+    def scenario() -> None:
+        client = NativeClient()
+        client.greet()
+        received = msgpack.packb([2, 0, [PING]]) + data
+        tracemalloc.start()
+        try:
+            client.connection.data_received(received)
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes < 10 * len(data) + 100_000
+        assert [(request_id, *answer[1:2]) for request_id, answer in client.answers()] == [
+            (2,),
+            (0, "request_too_large"),
+        ]
+        assert client.transport.is_closed
+
+    in_loop(run, scenario)
+
+
+@pytest.mark.parametrize("read_bytes", [1 << 20, 10_000])
+def test_a_valid_request_of_many_items_is_taken_however_it_arrives(run: Run, read_bytes: int) -> None:
+    def scenario() -> None:
+        client = NativeClient()
+        client.greet(session=None)
+        machines = {f"machine-{number}": dict.fromkeys("abcdefghijklmnop", 1_000) for number in range(1_000)}
+        data = msgpack.packb([2, 0, [POOL_CONFIGURE, 0, "p", CREATE, {"machines": machines}]])
+        for start in range(0, len(data), read_bytes):
+            client.connection.data_received(data[start : start + read_bytes])
+        assert client.answers() == [[2, [0, 1]]]
 
     in_loop(run, scenario)

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from raftkv.common.limits import Limits
+from raftkv.server.protocols.budgets.answers import AnswerBudget
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
 from raftkv.wire.watching import UNTIL_EXISTS, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
@@ -200,5 +201,20 @@ def test_a_shutdown_ends_watches_and_waits(run: Run) -> None:
         client.answers()
         client.member.service.begin_shutdown()
         assert [(tag, answer[1]) for tag, answer in client.answers()] == [(7, "shutting_down"), (8, "shutting_down")]
+
+    in_loop(run, scenario)
+
+
+@pytest.mark.parametrize("request_for_key", [create(7, b"k"), [7, 0, [WAIT, UNTIL_EXISTS, True, [b"k"], 0]]])
+def test_unread_large_events_and_answers_to_waits_use_up_the_budget(run: Run, request_for_key: list[Any]) -> None:
+    def scenario() -> None:
+        client = watching_line()
+        budget = client.connection._buffers.answer_budget = AnswerBudget(100_000)
+        client.send(request_for_key)
+        client.answers()
+        client.transport.unsent_bytes = 200_000
+        client.send(put(8, b"k", bytes(200_000)))
+        client.answers()
+        assert not budget.has_room()
 
     in_loop(run, scenario)
