@@ -11,7 +11,11 @@ from tests.integration.conftest import make_cluster  # noqa: F401
 
 EXPECT_TIMEOUT_MS = 20_000
 # The browser reaches nothing but this machine, whatever it would like to look up.
-FLAGS = ("--disable-quic", "--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+FLAGS = (
+    "--disable-quic",
+    "--disable-sync",
+    "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+)
 
 
 @pytest.fixture(scope="module")
