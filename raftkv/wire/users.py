@@ -11,7 +11,7 @@
 | ROLE_GRANT_PERMISSION | op, seq, role, kind (READ, WRITE, READWRITE; None: not given), key, range_end |
 | ROLE_REVOKE_PERMISSION | op, seq, role, key, range_end |
 | ROLE_SET_QUOTA | op, seq, role, {one of QUOTAS: limit, or None to remove it}; other quotas are unchanged |
-| ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): the token is valid on every member from this entry on |
+| ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): the token is valid on every member from this entry on. A logout issues the inverted digest (server/member/auth/tokens.py) |
 | AUTH_STATUS | op, flags (SERIALIZABLE) |
 | USER_GET, ROLE_GET | op, flags (SERIALIZABLE), name |
 | AUTH_LIST | op, flags (SERIALIZABLE), LIST_USERS or LIST_ROLES |

@@ -8,6 +8,7 @@ import threading
 import time
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -612,7 +613,7 @@ def test_pages_and_requests_that_are_refused(healthy, browser):
         "keys?limit=x",
         "keys/!",
         "keys?prefix=a=",
-        "locks/aaaa",
+        f"locks/{to_id('lock:')}",
         "events?of=x",
         "charts?seconds=x",
     ):
@@ -672,6 +673,45 @@ def test_a_user_sees_and_changes_only_what_is_permitted(guarded):
 
         assert browser.ask("/api/v1/logout", {})[1]["user"] is None
         assert browser.ask("/api/v1/keys")[0] == 401
+
+
+def logged_in(node: Node) -> Browser:
+    browser = Browser(node)
+    browser.get("session")
+    assert browser.ask("/api/v1/login", {"user": ANN[0], "password": ANN[1]})[0] == 200
+    return browser
+
+
+def test_a_logout_ends_that_cookie_on_every_member_and_its_streams(guarded):
+    browser, other = logged_in(guarded.followers()[0]), logged_in(guarded.leader())
+
+    def answers(cookie: str) -> set[int]:
+        return {Browser(node).ask("/api/v1/keys", Cookie=cookie)[0] for node in guarded.nodes}
+
+    cookie = browser.cookie
+    assert answers(cookie) == {200}
+    with closing(http.client.HTTPConnection(guarded.followers()[1].client_endpoint, timeout=20)) as connection:
+        connection.request("GET", "/api/v1/events?of=locks", headers={"Cookie": cookie})
+        stream = connection.getresponse()
+        assert stream.status == 200
+        assert browser.ask("/api/v1/logout", {})[1]["problem"] is None
+        assert answers(cookie) == {401}
+        assert stream.read().startswith(b"retry:"), "the stream has ended"
+    token = cookie.partition("=")[2]
+    assert {Browser(node).ask("/status", Authorization=token)[0] for node in guarded.nodes} == {401}
+    assert answers(other.cookie) == {200}, "the user's other login stays"
+
+
+def test_a_logout_without_a_majority_ends_the_cookie_there_and_says_so(guarded):
+    node = guarded.leader()
+    browser = logged_in(node)
+    cookie = browser.cookie
+    for other in guarded.others(node):
+        other.kill()
+    status, answer = browser.ask("/api/v1/logout", {})
+    assert (status, answer["user"]) == (200, None)
+    assert "The other members may accept this login" in answer["problem"]
+    assert browser.ask("/api/v1/keys", Cookie=cookie)[0] == 401
 
 
 def test_events_of_a_user(guarded):

@@ -98,6 +98,13 @@ def from_id(text: str) -> bytes:
     return data
 
 
+def split_kind(data: bytes, *kinds: str) -> tuple[str, bytes]:
+    """The kind and the name in a decoded id, KIND:NAME. Anything else is a name of the first of the `kinds`."""
+    kind, colon, name = data.partition(b":")
+    text = kind.decode(errors="replace")
+    return (text, name) if colon and text in kinds else (kinds[0], data)
+
+
 def readable(data: bytes) -> str:
     """Bytes as text, escaped as the command line prints them."""
     return printable(data.decode("utf-8", "backslashreplace"))

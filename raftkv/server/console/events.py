@@ -7,7 +7,7 @@ and makes the browser reload its data.
 import asyncio
 import json
 from contextlib import contextmanager
-from typing import Any, Final, Iterator, Protocol
+from typing import Any, Callable, Final, Iterator, Protocol
 
 from aiohttp import web
 
@@ -51,8 +51,10 @@ class _Source(Protocol):
     def close(self) -> None: ...
 
 
-async def serve(console: ConsoleState, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Send events until the browser closes the connection. Any RaftKVError is raised before the stream starts."""
+async def serve(
+    console: ConsoleState, request: web.BaseRequest, caller: Caller, is_logged_out: Callable[[], bool]
+) -> web.StreamResponse:
+    """Send events until the browser disconnects or logs out. Any RaftKVError is raised before the stream starts."""
     with _counted(console, caller.user):
         subject = request.query.get("of")
         source: _Source = (
@@ -61,7 +63,7 @@ async def serve(console: ConsoleState, request: web.BaseRequest, caller: Caller)
             else _SubjectChanges(console, caller, subject)
         )
         try:
-            return await _send(console, request, source)
+            return await _send(console, request, source, is_logged_out)
         finally:
             source.close()
 
@@ -84,7 +86,9 @@ def _counted(console: ConsoleState, user: str | None) -> Iterator[None]:
             del streams[user]
 
 
-async def _send(console: ConsoleState, request: web.BaseRequest, source: _Source) -> web.StreamResponse:
+async def _send(
+    console: ConsoleState, request: web.BaseRequest, source: _Source, is_logged_out: Callable[[], bool]
+) -> web.StreamResponse:
     # X-Accel-Buffering tells an nginx proxy to forward each event at once instead of buffering it.
     headers = {**HEADERS, **NOT_STORED, **SERVER, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
     response = web.StreamResponse(headers=headers)
@@ -93,6 +97,8 @@ async def _send(console: ConsoleState, request: web.BaseRequest, source: _Source
     silent_intervals = 0
     while not (source.has_ended or console.api.view.is_closing):
         await asyncio.sleep(INTERVAL_S)
+        if is_logged_out():
+            break
         messages = source.take()
         silent_intervals = 0 if messages else silent_intervals + 1
         if silent_intervals == SILENT_INTERVALS_MAX:

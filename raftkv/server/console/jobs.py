@@ -46,7 +46,17 @@ from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
 from raftkv.server.console import queue_items
-from raftkv.server.console.call import COUNT_TIMEOUT_S, PAGE_S, Json, RouteCall, from_id, page, readable, to_id
+from raftkv.server.console.call import (
+    COUNT_TIMEOUT_S,
+    PAGE_S,
+    Json,
+    RouteCall,
+    from_id,
+    page,
+    readable,
+    split_kind,
+    to_id,
+)
 from raftkv.server.console.catalog import JOBS, QUEUE, Name
 from raftkv.server.console.locks import count_names, find_names
 from raftkv.wire.commands import Command, prefix_range_end
@@ -152,10 +162,10 @@ async def show_queue(call: RouteCall, queue_id: str) -> Json:
 
 def _queue_of(queue_id: str) -> tuple[str, bytes]:
     """The kind and the name of a queue. Raises InvalidRequest."""
-    kind, _, name = from_id(queue_id).partition(b":")
-    if kind not in (b"jobs", b"queue") or not name:
+    kind, name = split_kind(from_id(queue_id), "jobs", "queue")
+    if not name:
         raise InvalidRequest("this is not the id of a queue")
-    return kind.decode(), name
+    return kind, name
 
 
 async def list_(call: RouteCall, queue_id: str) -> Json:

@@ -25,6 +25,7 @@ from raftkv.server.console.call import (
     may_read,
     page,
     readable,
+    split_kind,
     to_id,
 )
 from raftkv.server.console.catalog import BARRIER, LOCK, LOCKS, SEMAPHORE, Name
@@ -84,10 +85,10 @@ def _key_of(name: Name) -> bytes:
 
 
 def _name_of(key: bytes) -> Name:
-    kind, _, name = key.partition(b":")
-    if kind not in (b"lock", b"semaphore", b"barrier") or not name:
+    kind, name = split_kind(key, LOCK, SEMAPHORE, BARRIER)
+    if not name:
         raise InvalidRequest("this is not the id of a lock")
-    return Name(name, kind.decode())
+    return Name(name, kind)
 
 
 async def show(call: RouteCall, lock_id: str) -> Json:

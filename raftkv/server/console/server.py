@@ -8,7 +8,7 @@ from typing import Awaitable, Callable, Final, Mapping, TypeAlias
 
 from aiohttp import web
 
-from raftkv.errors import InvalidRequest, NoQuorum, RaftKVError
+from raftkv.errors import InvalidAuthToken, InvalidRequest, NoQuorum, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
 from raftkv.server.console import celery, cluster, events, job_usage, jobs, keys, locks, pools, runs, workers
@@ -84,7 +84,7 @@ class Console:
         if path == "events":
             if request.method != "GET":
                 return method_response(request, ["GET"])
-            return await events.serve(self._state, request, await session.caller())
+            return await events.serve(self._state, request, await session.caller(), session.has_ended)
         methods, parts = find_route(path)
         if not methods:
             return not_found_response(request)
@@ -98,6 +98,8 @@ class Console:
         if path in SESSION_ROUTES:
             return json_response(await route(session, body))
         call = await self._begin(request, await session.caller(), body)
+        if session.has_ended():  # Catching up has applied a logout that another member has acknowledged.
+            raise InvalidAuthToken()
         return json_response(await route(call, *parts) | {"stale": call.is_stale})
 
     async def _begin(self, request: web.BaseRequest, caller: Caller, body: Json) -> RouteCall:

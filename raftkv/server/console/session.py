@@ -9,20 +9,19 @@ change is always refused if Sec-Fetch-Site shows another origin.
 
 import secrets
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any
 
 from aiohttp import web
 
 import raftkv
-from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
+from raftkv.errors import InvalidAuthToken, InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.console.call import Json
 from raftkv.server.protocols.http.auth import caller_of
+from raftkv.server.protocols.http.cors import CHANGE_HEADER
 from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire.identity import ANONYMOUS, Caller, at_address
-
-CHANGE_HEADER: Final = "X-Raftkv-Change"
 
 
 class BrowserSession:
@@ -35,6 +34,7 @@ class BrowserSession:
         self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"
         self._cookie = request.cookies.get(self._cookie_name, "")
         self._is_new = False
+        self._is_by_cookie = False  # Whether the cookie has identified the caller.
         self._address = remote_address(request.transport)
 
     async def caller(self) -> Caller:
@@ -47,7 +47,9 @@ class BrowserSession:
             # The cookie is tried before the Authorization header. A reverse proxy with its own login may put its own
             # credentials in that header on every request.
             try:
-                return await self._check(f"Bearer {self._cookie}")
+                caller = await self._check(f"Bearer {self._cookie}")
+                self._is_by_cookie = True
+                return caller
             except RaftKVError:
                 if authorization is None:
                     raise
@@ -59,6 +61,14 @@ class BrowserSession:
         )
         self._api.service.access.check_caller(*found)
         return at_address(found, self._address)
+
+    def has_ended(self) -> bool:
+        """Whether the login by which `caller` identified the user has ended since."""
+        try:
+            self._api.authenticator.caller(self._cookie if self._is_by_cookie else None)
+        except InvalidAuthToken:
+            return True
+        return False
 
     @property
     def _has_login(self) -> bool:
@@ -119,9 +129,15 @@ class BrowserSession:
         return await self.describe({}) | {"user": user}
 
     async def log_out(self, body: Json) -> Json:
-        """Forget the login in this browser."""
+        """End the login in this browser and on all members. `problem` says if the other members were not reached."""
+        problem = None
+        if self._has_login:
+            try:
+                await self._api.authenticator.revoke(self._cookie)
+            except RaftKVError as error:
+                problem = f"The other members may accept this login until it expires: {error.message}"
         self._set_cookie(secrets.token_urlsafe(24))
-        return await self.describe({}) | {"user": None}
+        return await self.describe({}) | {"user": None, "problem": problem}
 
     def _set_cookie(self, value: str) -> None:
         self._cookie, self._is_new = value, True

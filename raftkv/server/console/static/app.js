@@ -152,7 +152,8 @@ async function loadCluster() {
 
 async function logOut() {
   try {
-    share({ session: await change("logout", {}), cluster: null });
+    const session = await change("logout", {});
+    share({ session, cluster: null, notice: session.problem && { kind: "critical", text: session.problem } });
   } catch (error) {
     share({ notice: { kind: "critical", text: error.message } });
   }

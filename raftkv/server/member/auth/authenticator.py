@@ -9,8 +9,10 @@ own, possibly stale user list. The client can then read only equally stale data,
 
 import asyncio
 import logging
+from functools import partial
 from typing import Callable, Final, Protocol
 
+from raftkv.common.input_text import without_password
 from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds
 from raftkv.errors import (
@@ -24,7 +26,7 @@ from raftkv.errors import (
 )
 from raftkv.server.member.answer_waiter import ask
 from raftkv.server.member.auth.password_verifier import PasswordVerifier
-from raftkv.server.member.auth.tokens import UNKNOWN_INDEX, Tokens, digest_of, draw_token, index_of
+from raftkv.server.member.auth.tokens import UNKNOWN_INDEX, Tokens, digest_of, draw_token, index_of, revocation_of
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.watch_service import BARRIER
 from raftkv.server.store.store import Store
@@ -98,11 +100,6 @@ class Authenticator:
 
     def start(self) -> None:
         """Start the timer that picks up newly issued tokens and drops expired ones."""
-        if self._holder.store.auth.enabled and not (self._allow_insecure_peers or self.peers_are_secure()):
-            log.warning(
-                "authentication is enabled, but members do not authenticate each other: "
-                "configure mutual TLS on the peer port (docs/auth.md)"
-            )
         self._refresh()
 
     def _refresh(self) -> None:
@@ -185,6 +182,21 @@ class Authenticator:
         await self._catch_up(STEP_TIMEOUT_MS)
         return f"{token}.{self._holder.store.applied_index}"
 
+    async def revoke(self, token: str) -> None:
+        """End a token on every member. Does nothing if it is not valid here, so that only a login can cause a write.
+
+        Raises RaftKVError if the others cannot be told. The token has then ended only on this member.
+        """
+        try:
+            caller = await caller_from(partial(self.look_up, token))
+        except InvalidAuthToken:
+            return
+        if caller.user is not None:
+            digest = digest_of(token)
+            self.tokens.drop(digest)
+            command = builders.issue_token(caller.user, caller.auth_revision, revocation_of(digest))
+            await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
+
     async def hash_password(self, password: str) -> str:
         """The hash to store for a new password. Raises InvalidRequest, Overloaded."""
         text: str = await self._password_verifier.run(lambda: hash_password(password))
@@ -202,15 +214,16 @@ class Authenticator:
         revision = auth.revision
         user = auth.users.get(name)
         text = user.password if user is not None and user.password else DUMMY_HASH
+        shown = without_password(name) if user is None else name
         try:
             matches = await self._password_verifier.verify(password, text)
         except Overloaded as error:
-            audit_log.record(name, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=error.code)
+            audit_log.record(shown, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=error.code)
             raise
         if user is None or user.no_password or not matches:
             detail = self._reason(name)
             audit_log.record(
-                name, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=AuthFailed.code, detail=detail
+                shown, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=AuthFailed.code, detail=detail
             )
             raise behind or AuthFailed()
         if not self._holder.store.auth.is_current(name, revision):

@@ -3,6 +3,9 @@
 A token is issued through the log, so it is valid on every member. Each member keeps its own TTL for the token, and
 renews it when the token is used there. A member forgets all tokens at a restart. A client whose token is unknown or
 expired logs in again.
+
+A logout goes through the log in the same way, as the token's digest with all bits inverted (`revocation_of`). So
+members up to 0.5.0 can apply it: they take it for a token that nobody has, and keep the real one until it expires.
 """
 
 import secrets
@@ -33,6 +36,11 @@ def digest_of(token: str) -> bytes:
     """The digest that is stored for a token. The log index after the dot is not part of it."""
     letters = token.partition(".")[0].encode(errors="surrogatepass")
     return blake2b(letters, digest_size=TOKEN_DIGEST_BYTES).digest()
+
+
+def revocation_of(digest: bytes) -> bytes:
+    """The digest that, when it is issued, ends the token with this digest. It is its own inverse."""
+    return bytes(byte ^ 0xFF for byte in digest)
 
 
 def index_of(token: str) -> Index:
@@ -76,7 +84,7 @@ class Tokens:
         return caller
 
     def refresh(self) -> None:
-        """Add newly issued tokens and drop expired ones. Also called periodically."""
+        """Add newly issued tokens, and drop expired and revoked ones. Also called periodically."""
         now = self._time()
         while self._tokens:
             digest, (_, deadline) = next(iter(self._tokens.items()))
@@ -86,8 +94,14 @@ class Tokens:
         auth = self._read_auth()
         if auth.issued:
             for issued in auth.take_issued():
-                if issued.digest not in self._tokens:
+                if (revoked := revocation_of(issued.digest)) in self._tokens:
+                    self.drop(revoked)
+                elif issued.digest not in self._tokens:
                     self.keep(issued.digest, Caller(issued.user, issued.auth_revision))
+
+    def drop(self, digest: bytes) -> None:
+        """Refuse the token from now on."""
+        self._tokens.pop(digest, None)
 
     def keep(self, digest: bytes, caller: Caller) -> None:
         """Accept the token for a full TTL from now on."""
