@@ -26,7 +26,7 @@ MODULES = {
     "server/raft": "*",
     "server/wal": "disk frame wal",
     "server/transport": "frames listener peers socket_write",
-    "server/store": "apply commit sessions state stats store",
+    "server/store": "answer_size apply commit sessions state stats store",
     "server/store/mvcc": (
         "creation_order event_pages gaps key_counts mvcc operations overlay records transactions version_index"
     ),

@@ -122,9 +122,10 @@ class SessionWindow(RaftKVError):
 
 
 class AnswerDropped(RaftKVError):
-    """The write, or one of the branches of the transaction, has run, but its answer was too large to keep for a retry.
+    """The write, or one of the branches of the transaction, has run, but its answer was too large.
 
-    It is raised when the first answer was lost. Do not repeat the write; read the keys to learn the result.
+    It was too large to send, or it was lost and too large to keep for a retry. Do not repeat the write; read the keys
+    to learn the result.
     """
 
     code = "answer_dropped"
@@ -174,7 +175,8 @@ class ValueTooLarge(InvalidRequest):
 class RequestTooLarge(InvalidRequest):
     """The request is larger than the limit (request_bytes_max): split it.
 
-    A transaction counts with all of its keys and values. `raftkv limits set` raises the limit.
+    A transaction counts with all of its keys and values. `raftkv limits set` raises the limit. A read gets this
+    error, too, if its whole answer would be too large.
     """
 
     code = "request_too_large"

@@ -86,7 +86,7 @@ async def _commit(member: Member) -> None:
     store = storage.store
     while store.is_applying:
         index = store.applied_index + 1
-        store.apply_step(member.raft.held_entries(index, index, 1)[0])
+        store.apply_step(member.raft.held_entries(index, index, 1)[0], is_awaited=False)
     # Write the applied entries to the store file without waiting for the local log to be synced. That is safe,
     # because Raft has already committed them.
     while store.durable_applied_index < store.applied_index and (job := store.start_commit()) is not None:

@@ -280,8 +280,30 @@ def command_bytes(command: Command) -> int:
     """The size that a valid write counts towards batch and queue limits: its data plus a surcharge for applying it.
 
     An entry is applied without yielding. Without the surcharge, a batch of one megabyte could hold 16,000 empty puts,
-    which block the event loop for 33 ms.
+    which block the event loop for 33 ms. A write that stores an existing value again has a further surcharge. Without
+    it, one entry of 2,000 short appends could need 2 GiB.
     """
+    return _sent_bytes(command) + _REWRITE_BYTES * min(_count_rewrites(command), _REWRITES_COUNTED_MAX)
+
+
+def _count_rewrites(command: Command) -> int:
+    """How many values a write can store again without containing them."""
+    operation: int = command[0]
+    if operation == PUT:
+        return 1 if command[5] & IGNORE_VALUE else 0
+    if operation == TXN:
+        total = 0
+        branches: list[Command] = command[3] + command[4]
+        for inner in branches:
+            total += _count_rewrites(inner)
+        return total
+    if operation in (GUARDED, RESERVED):
+        return _count_rewrites(command[-1])
+    # A take moves one large value, or several that are small together.
+    return 1 if operation == APPEND or (operation == TAKE and command[5]) else 0
+
+
+def _sent_bytes(command: Command) -> int:
     operation: int = command[0]
     if operation in (PUT, APPEND):
         return len(command[2]) + len(command[3]) + _COMMAND_OVERHEAD_BYTES
@@ -289,7 +311,7 @@ def command_bytes(command: Command) -> int:
         total = (len(command[2]) + 1) * _COMPARE_BYTES
         branches: list[Command] = command[3] + command[4]
         for inner in branches:
-            total += command_bytes(inner)
+            total += _sent_bytes(inner)
         return total
     # This is a shortcut: the final `return` gives the same result, but these operations are common in transactions.
     if operation in (DELETE_RANGE, RANGE):
@@ -299,23 +321,25 @@ def command_bytes(command: Command) -> int:
     if operation in POOL_WRITES:
         return _POOL_BYTES
     if operation == RESERVED:
-        return command_bytes(command[2])
+        return _sent_bytes(command[2])
     if operation in (GUARDED, TAKE):
         guard_bytes = sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in command[2])
         if operation == GUARDED:
-            return guard_bytes + command_bytes(command[3])
+            return guard_bytes + _sent_bytes(command[3])
         keys_max: int = command[4]
         return guard_bytes + len(command[3]) + len(command[5]) + keys_max * _COMMAND_OVERHEAD_BYTES
     return len(command[2]) + _COMMAND_OVERHEAD_BYTES
 
 
 def plain_puts_bytes(commands: Sequence[Command]) -> int:
-    """The sum of `command_bytes` for valid PUTs."""
+    """The sum of `command_bytes` for valid PUTs without flags."""
     return len(commands) * _COMMAND_OVERHEAD_BYTES + sum([len(key) + len(value) for _, _, key, value, _, _ in commands])
 
 
 _COMMAND_OVERHEAD_BYTES: Final = 512
 _COMPARE_BYTES: Final = 256
+_REWRITE_BYTES: Final = 16 * 1024
+_REWRITES_COUNTED_MAX: Final = 64  # So many fill an entry. More could make a transaction too large for the queue.
 # Each pool command runs the scheduler, which can take milliseconds. It counts as this many bytes, so that only a few
 # fit into one log entry.
 _POOL_BYTES: Final = 64 * 1024

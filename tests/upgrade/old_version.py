@@ -18,6 +18,7 @@ CONSTRAINTS = REPOSITORY / "constraints.txt"
 VERSIONS = REPOSITORY / ".venv" / "versions"
 FIRST_RELEASE = "25f5eab"
 RELEASE_0_3_0 = "4482de43"
+RELEASE_0_5_0 = "1fe921d9"
 LAST_RELEASE = "d0f3b0e6"  # its product is that of 0.5.0, which had no tests/contract yet
 EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
 INSTALL_SECONDS_MAX = 900.0

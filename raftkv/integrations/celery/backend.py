@@ -22,7 +22,7 @@ from raftkv.client.process import clock
 from raftkv.client.process.private_names import require
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.waiting import CONFIRM_S, Deadline, OutageLog
-from raftkv.errors import Compacted, RaftKVError
+from raftkv.errors import Compacted, RaftKVError, RequestTooLarge
 from raftkv.integrations.celery import patience
 from raftkv.integrations.celery.address import without_password
 from raftkv.integrations.celery.chords import Chords
@@ -177,10 +177,15 @@ class Backend(Chords):
 
         `timeout` is in seconds, and applies to each request.
         """
-        revision, pairs = 0, list[KeyValue | None]()
-        for start in range(0, len(names), READS_MAX):
-            page = names[start : start + READS_MAX]
-            result = self.kv.txn().then(*map(Get, page)).commit(timeout=timeout)
+        revision, pairs, reads_max = 0, list[KeyValue | None](), READS_MAX
+        while page := names[len(pairs) : len(pairs) + reads_max]:
+            try:
+                result = self.kv.txn().then(*map(Get, page)).commit(timeout=timeout)
+            except RequestTooLarge:  # The results do not fit into one answer.
+                if len(page) == 1:
+                    raise
+                reads_max = len(page) // 2
+                continue
             revision = revision or result.revision
             for name, found in zip(page, result.responses, strict=True):
                 assert isinstance(found, RangeResult), "the answer to Get"

@@ -3,7 +3,7 @@
 A forwarded group is never retried here: it may have been proposed, and only a client with a session can safely retry.
 """
 
-from typing import NamedTuple, Protocol, Sequence
+from typing import Callable, Final, NamedTuple, Protocol, Sequence
 
 import msgpack
 
@@ -12,9 +12,12 @@ from raftkv.common.units import Milliseconds, NodeId
 from raftkv.errors import DeadlineExceeded, OutcomeUnknown, RaftKVError, Unreachable
 from raftkv.server.replica.admission import refusal_of_writes
 from raftkv.server.replica.groups import Group
-from raftkv.wire.commands import FAILED, OK, Answer, error_of
+from raftkv.server.store.answer_size import TOO_LARGE
+from raftkv.wire.commands import CLIENT_WRITES, FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
 from raftkv.wire.protocol import REPORT
+
+_ENVELOPE_BYTES: Final = 128  # A message between members needs less than this beside its payload.
 
 
 class Forwarder(Protocol):
@@ -40,12 +43,16 @@ class Forwarding:
         "_limits",
         "_next_id",
         "_old_leader_until_ms",
+        "_peer_message_bytes",
         "_waiting",
         "pending_bytes",
         "pending_commands",
     )
 
-    def __init__(self, forwarder: Forwarder, first_id: int, limits: Limits) -> None:
+    def __init__(
+        self, forwarder: Forwarder, first_id: int, limits: Limits, peer_message_bytes: Callable[[], int]
+    ) -> None:
+        """`peer_message_bytes` returns the size of the messages that the cluster's limits oblige members to accept."""
         # Ids start at a random number, so that an answer to a request from before a restart matches none.
         self._forwarder = forwarder
         self._next_id = first_id
@@ -53,6 +60,7 @@ class Forwarding:
         # Maps request ids to the time until which an answer from the previous leader is awaited.
         self._old_leader_until_ms: dict[int, Milliseconds] = {}
         self._limits = limits
+        self._peer_message_bytes = peer_message_bytes
         self.pending_bytes = 0
         self.pending_commands = 0
 
@@ -90,8 +98,9 @@ class Forwarding:
         """Decode a batch of requests that another member forwards. Raises an exception if the payload is malformed."""
         timeout_ms, size_bytes, items = msgpack.unpackb(payload, raw=False)
         session, register, ack_below, user, auth_revision, commands = items
+        message_bytes_max = max(self._limits.peer_frame_bytes_max, self._peer_message_bytes())
         return Group(
-            _ForwardingSink(self._forwarder, request_id, source),
+            _ForwardingSink(self._forwarder, request_id, source, message_bytes_max - _ENVELOPE_BYTES),
             [0] * len(commands),
             commands,
             size_bytes=size_bytes,
@@ -162,9 +171,10 @@ class Forwarding:
 class _ForwardingSink:
     """Sends the answers to forwarded requests back to the member that forwarded them."""
 
-    __slots__ = ("_forwarder", "_request_id", "_source", "takes_answers")
+    __slots__ = ("_bytes_max", "_forwarder", "_request_id", "_source", "takes_answers")
 
-    def __init__(self, forwarder: Forwarder, request_id: int, source: NodeId) -> None:
+    def __init__(self, forwarder: Forwarder, request_id: int, source: NodeId, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self._forwarder = forwarder
         self._request_id = request_id
         self._source = source
@@ -175,5 +185,21 @@ class _ForwardingSink:
         # If all requests got the same error, it is sent once instead of as a list. Members of older versions retry only
         # when they get it in this form.
         is_refused = first[0] == FAILED and all(answer is first for answer in answers)
-        payload = [FAILED, first] if is_refused else [OK, list(answers)]
-        self._forwarder.answer(self._request_id, self._source, msgpack.packb(payload))
+        payload = msgpack.packb([FAILED, first] if is_refused else [OK, list(answers)])
+        if len(payload) > self._bytes_max and group.commands[0][0] in CLIENT_WRITES:
+            # The message would be dropped, and no client would learn that its write was applied.
+            excess_bytes, payload = len(payload) - self._bytes_max, b""
+            payload = msgpack.packb([OK, _without_largest(answers, excess_bytes)])
+        self._forwarder.answer(self._request_id, self._source, payload)
+
+
+def _without_largest(answers: Sequence[Answer], excess_bytes: int) -> list[Answer]:
+    """Drop the largest answers to writes, until they are shorter by `excess_bytes`."""
+    result, dropped_bytes = list(answers), len(msgpack.packb(TOO_LARGE))
+    sizes = [(len(msgpack.packb(answer)), place) for place, answer in enumerate(answers) if answer[0] == OK]
+    for size_bytes, place in sorted(sizes, reverse=True):
+        if excess_bytes <= 0:
+            break
+        result[place] = TOO_LARGE
+        excess_bytes -= size_bytes - dropped_bytes
+    return result

@@ -21,6 +21,7 @@ from raftkv.server.replica.groups import NEVER_MS, Group
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads
 from raftkv.server.replica.replica import LEASES, READ_ROUNDS, RunQueue
+from raftkv.server.store.answer_size import answer_bytes_max, read_too_large
 from raftkv.wire import builders
 from raftkv.wire.commands import (
     FAILED,
@@ -211,6 +212,9 @@ class Lessor:
         if lease is None:
             return [OK, revision, -1, 0, []]
         keys = list(lease.keys) if flags & WITH_KEYS else []
+        bytes_max = answer_bytes_max(self._state_machine.store.cluster.settings)
+        if sum(map(len, keys)) > bytes_max:
+            return failure(read_too_large(bytes_max, "ask for the time to live without the keys"))
         return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
 
     def remaining_ms(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds:

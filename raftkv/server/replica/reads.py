@@ -193,6 +193,7 @@ LARGE_ANSWER_BYTES = 64 * 1024
 _RANGES = (RANGE, READ_TXN)
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
 CURSORS_MAX = 8  # At most this many range reads may be half finished at a time. Each holds up to 10 MiB.
+CURSOR_BYTES = 10 * 1024 * 1024  # Only one of them may hold more. It is a transaction, which has its own limit.
 
 
 class _Unfinished:
@@ -208,6 +209,12 @@ class _Unfinished:
         self.group = group
         self.cursor = cursor
         self.is_held_back = is_held_back
+
+    @property
+    def built_bytes(self) -> int:
+        """The size of the responses of a partly read transaction. It is 0 for other reads."""
+        cursor = self.cursor
+        return cursor.size.size_bytes if isinstance(cursor, TxnCursor) else 0
 
 
 class ReadExecutor:
@@ -276,6 +283,21 @@ class ReadExecutor:
             self._read_in_part = [unfinished for unfinished in self._read_in_part if unfinished.cursor is not None]
         return len(self._read_in_part) < CURSORS_MAX
 
+    def _may_grow(self, unfinished: _Unfinished) -> bool:
+        """Whether there is memory for the responses that a partly read transaction has built, and for the rest."""
+        built_bytes = unfinished.built_bytes
+        if built_bytes > LARGE_ANSWER_BYTES and not unfinished.is_held_back and not self.has_room():
+            return False
+        if built_bytes > CURSOR_BYTES:
+            for other in self._read_in_part:
+                if other.built_bytes > CURSOR_BYTES:
+                    if other.group.sink.takes_answers:
+                        return False
+                    other.cursor = None  # Its client does not read, so it might never finish.
+                    self._read_in_part.remove(other)
+                    break
+        return True
+
     def begin_turn(self) -> None:
         """Reset the budget of TURN_KEYS_MAX keys, which all `serve` calls of one event loop iteration share."""
         self._keys_left = TURN_KEYS_MAX
@@ -313,7 +335,7 @@ class ReadExecutor:
 
     def _wait(self, unfinished: _Unfinished) -> None:
         if unfinished.cursor is not None:
-            if self._may_keep_cursor():
+            if self._may_grow(unfinished) and self._may_keep_cursor():
                 self._read_in_part.append(unfinished)
             else:
                 unfinished.cursor = None
@@ -449,13 +471,14 @@ def _size_of(command: Command, answer: Answer) -> int:
     if command[0] == LEASES:
         return 9 * len(answer[2])
     if command[0] == RANGE:
-        return sum(len(key_value[5]) for key_value in answer[2])
+        return _data_bytes(answer[2])
     return _bytes_of(answer[3]) if command[0] == READ_TXN else 0
 
 
 def _bytes_of(responses: Sequence[Answer]) -> int:
-    """The size of the values in the responses of a READ_TXN, nested transactions included."""
-    return sum(
-        _bytes_of(response[3]) if response[0] == TXN else sum(len(key_value[5]) for key_value in response[2])
-        for response in responses
-    )
+    """The size of the keys and values in the responses of a READ_TXN, nested transactions included."""
+    return sum(_bytes_of(response[3]) if response[0] == TXN else _data_bytes(response[2]) for response in responses)
+
+
+def _data_bytes(key_values: Sequence[Answer]) -> int:
+    return sum(len(key_value[0]) + len(key_value[5]) for key_value in key_values)

@@ -364,7 +364,8 @@ class Replica:
                 return
             entry = backlog[0]
             assert entry.index == store.applied_index + 1, "entries are applied in order, once (3.5)"
-            answers = store.apply_step(entry)
+            # Clients wait only at the member that has proposed the entry, and only while it leads.
+            answers = store.apply_step(entry, self.raft.is_leader and entry.term == self.raft.term)
             if answers is None:
                 self._applies_in_parts = True
                 self._run_queue.schedule(APPLY)

@@ -244,7 +244,9 @@ class Service:
         self._read_executor = ReadExecutor(state_machine, self._clock_ms)
         self._lessor = Lessor(state_machine, self._submit_first, self._pending_reads, self.run_queue)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
-        self._forwarding = Forwarding(forwarder, first_read_context, limits)
+        self._forwarding = Forwarding(
+            forwarder, first_read_context, limits, lambda: state_machine.store.limits_in_force.peer_message_bytes
+        )
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
         self.leader_wait = LeaderWait(limits, self.submit)
         self._system_proposals = SystemProposals(
@@ -453,8 +455,9 @@ class Service:
     # Called by the member's main loop (server/member/loop.py).
 
     def hold_back_large_answers(self, has_room: Callable[[], bool]) -> None:
-        """Make reads with large answers wait while `has_room` returns False, meaning that memory is short."""
-        self._read_executor.has_room = has_room
+        """Make large answers and watch events wait while `has_room` returns False, meaning that memory is short."""
+        hub = self._state_machine.watches
+        self._read_executor.has_room = hub.has_room = hub.waits.has_room = has_room
 
     def report_dropped_writes(self, listener: OnDropped) -> None:
         """Have `listener` called for each group of writes that is refused or given up."""
@@ -672,7 +675,7 @@ class Service:
             # Measure the usage of a newly set role quota at once. If it covers only a few keys, it is then enforced
             # for the very next write.
             self.run_queue.schedule(PORTIONS)
-        if self._state_machine.watches.dirty:
+        if self._state_machine.watches.dirty or self._state_machine.watches.waits.has_backlog:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
             # All entries of earlier terms are applied. So the store has the latest value of the cluster's clock, which

@@ -231,7 +231,7 @@ class Defragmentation:
             if not entries:
                 raise Overloaded(f"the log no longer has entry {copy.applied_index + 1}: try again")
             for entry in entries:
-                while copy.apply_step(entry) is None and time.monotonic() < ends_s:
+                while copy.apply_step(entry, is_awaited=False) is None and time.monotonic() < ends_s:
                     pass
                 if time.monotonic() >= ends_s:
                     break

@@ -26,6 +26,7 @@ from raftkv.errors import (
 )
 from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
 from raftkv.server.store.alarms import check_alarms
+from raftkv.server.store.answer_size import TOO_LARGE
 from raftkv.server.store.auth.access import caller_error, check_access, is_system_command
 from raftkv.server.store.auth.commands import AUTH_HANDLERS
 from raftkv.server.store.leases import commands as lease_commands
@@ -36,7 +37,7 @@ from raftkv.server.store.mvcc.ranges import compacted
 from raftkv.server.store.mvcc.records import create_revision_of, lease_of, value_of
 from raftkv.server.store.mvcc.transactions import apply_txn
 from raftkv.server.store.pools.commands import POOL_HANDLERS, schedule_pools
-from raftkv.server.store.sessions import StoredSession
+from raftkv.server.store.sessions import StoredSession, kept_bytes_max
 from raftkv.server.store.state import State
 from raftkv.server.store.steps import TXNS_PER_STEP, Steps
 from raftkv.wire.commands import (
@@ -96,10 +97,29 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
             txns_before = stats.txns
             yield
         answers += [(yield from _apply_group(state, group))]
+    if state.answers.has_too_large:
+        _use_kept_answers(state, groups, answers)
     if pools.requests.by_id or pools.dirty:
         # If this entry freed capacity in a resource pool, grant it to waiting requests.
         yield from schedule_pools(state)
     return answers
+
+
+def _use_kept_answers(state: State, groups: list[Any], answers: list[list[Answer]]) -> None:
+    """Send the answers that were too large for their entry if their session still has them.
+
+    They need no further memory, and a take must return its keys however many others share its entry. If the entry has
+    several attempts of a write, only the last one is answered so.
+    """
+    places: dict[tuple[bytes, int], tuple[list[Answer], int]] = {}
+    for group, group_answers in zip(groups, answers, strict=True):
+        for place, answer in enumerate(group_answers):
+            if answer is TOO_LARGE and type(group[0]) is bytes:
+                places[group[0], _sequence_of(group[5][place])] = group_answers, place
+    for (session_id, sequence), (group_answers, place) in places.items():
+        session = state.sessions.get(session_id)
+        if session is not None:
+            group_answers[place] = session.answers.get(sequence) or TOO_LARGE
 
 
 def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
@@ -121,7 +141,11 @@ def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
                 answers += _put_all(state, puts)
                 continue
             answer = _run(state, commands[len(answers)])
-            answers.append(answer if type(answer) is list else (yield from _run_steps(state, answer)))
+            if type(answer) is not list:
+                answer = yield from _run_steps(state, answer)
+            answers.append(state.answers.end_write(answer))
+            if state.mvcc.has_worked_a_step():
+                yield
         return answers
     session = None
     try:
@@ -141,8 +165,15 @@ def _run_some(
     """Run the commands for which `is_allowed` is true, and answer all others with `refusal`."""
     answers: list[Answer] = []
     for command in commands:
-        answer = _run(state, command) if is_allowed(command) else refusal
-        answers.append(answer if type(answer) is list else (yield from _run_steps(state, answer)))
+        if not is_allowed(command):
+            answers.append(refusal)
+            continue
+        answer = _run(state, command)
+        if type(answer) is not list:
+            answer = yield from _run_steps(state, answer)
+        answers.append(state.answers.end_write(answer))
+        if state.mvcc.has_worked_a_step():
+            yield
     return answers
 
 
@@ -205,17 +236,26 @@ def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Step
                 answer = _run(state, command)
                 if type(answer) is not list:
                     answer = yield from _run_steps(state, answer)
+                answer = state.answers.end_write(answer)
             elif sequence in kept:
-                answer = kept[sequence] or failure(AnswerDropped())
+                answer = state.answers.repeat(
+                    kept[sequence] or failure(AnswerDropped()), session.large.get(sequence, 0)
+                )
             elif window_start <= sequence < window_end:
-                answer = _run(state, command)
+                answer = _run(state, command, kept_bytes_max(settings))
                 if type(answer) is not list:
                     answer = yield from _run_steps(state, answer)
-                session.keep(sequence, answer, settings)
+                if state.answers.size.is_dropped:
+                    session.keep_dropped(sequence)
+                else:
+                    session.keep(sequence, answer, settings)
+                answer = state.answers.end_write(answer)
             else:
                 details = {"ack_below": window_start, "window": settings.session_window}
                 answer = failure(SessionWindow(details=details, may_have_happened=sequence < window_start))
             answers.append(answer)
+            if state.mvcc.has_worked_a_step():
+                yield
     return answers
 
 
@@ -266,8 +306,12 @@ def _run_steps(state: State, steps: Any) -> Steps[Answer]:
         return failure(error)
 
 
-def _run(state: State, command: Any) -> Any:
-    """Run a command. Returns its answer (a list), or a generator of steps that returns the answer."""
+def _run(state: State, command: Any, kept_bytes: int = 0) -> Any:
+    """Run a command. Returns its answer (a list), or a generator of steps that returns the answer.
+
+    The answer may be incomplete, so pass it through `state.answers.end_write`. One of up to `kept_bytes` is complete.
+    """
+    state.answers.begin_write(kept_bytes)
     try:
         if type(command) is not list or not command or type(command[0]) is not int:
             raise InvalidRequest("a command must be a list that starts with its operation")
@@ -309,12 +353,14 @@ def _put(state: State, command: Command) -> Answer:
     validate(command, state.cluster.settings)
     mvcc.leases.check(command[4], command[2])
     previous = operations.put(mvcc, command)
+    if previous is not None:
+        state.answers.size.add_all((previous,))
     return [OK, mvcc.finish(), previous]
 
 
 def _delete_range(state: State, command: Command) -> Steps[Answer]:
     validate(command, state.cluster.settings)
-    count, previous = yield from operations.delete_range(state.mvcc, command)
+    count, previous = yield from operations.delete_range(state.mvcc, command, state.answers.size)
     return [OK, state.mvcc.finish(), count, previous]
 
 
@@ -322,7 +368,7 @@ def _txn(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     if not state.auth_enabled:  # With authentication on, `check_access` has already validated the command.
         validate(command, settings)
-    return apply_txn(state.mvcc, command, settings.range_reply_bytes_max)
+    return apply_txn(state.mvcc, command, settings.range_reply_bytes_max, state.answers.size)
 
 
 def _increment(state: State, command: Command) -> Answer:
@@ -399,6 +445,7 @@ def _take(state: State, command: Command) -> Steps[Answer]:
     # its first attempt has removed.
     bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
     taken = yield from operations.take(state.mvcc, command, bytes_max, settings.key_bytes_max)
+    state.answers.size.add_all(taken)
     return [OK, state.mvcc.finish(), taken]
 
 

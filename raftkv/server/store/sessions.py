@@ -101,6 +101,11 @@ class StoredSession:
             self.answer_bytes -= self.large.pop(oldest)
             self.answers[oldest] = None
 
+    def keep_dropped(self, sequence: int) -> None:
+        """Like `keep` for an answer that has more than `kept_bytes_max`, and was therefore not built."""
+        assert sequence not in self.answers, "a write is answered once"
+        self.answers[sequence] = None
+
     def are_new(self, sequences: list[int], settings: Settings) -> bool:
         """Whether all of these writes are inside the window and have no answer yet."""
         answers, start = self.answers, max(self.ack_below, 1)
@@ -212,6 +217,11 @@ def pack_sessions(changed: list[tuple[bytes, SessionState]]) -> Iterator[Item]:
     """Serialize the changed sessions as records for the table SESSIONS."""
     for session_id, state in changed:
         yield session_id, _pack(state)
+
+
+def kept_bytes_max(settings: Settings) -> int:
+    """The size of the largest answer that a session keeps. A larger one does not displace others."""
+    return max(SMALL_ANSWER_BYTES, settings.session_answer_bytes_max)
 
 
 def answer_bytes(answer: Answer, pack: Callable[[Any], bytes] = _pack) -> int:

@@ -3,6 +3,7 @@
 from typing import Any
 
 from raftkv.common.units import Index, Milliseconds, Term
+from raftkv.server.store.answer_size import EntryAnswers
 from raftkv.server.store.auth.access import Access
 from raftkv.server.store.auth.pool_rights import PoolRights
 from raftkv.server.store.auth.tenants import user_and_tenant
@@ -28,6 +29,7 @@ class State:
 
     __slots__ = (
         "access",
+        "answers",
         "auth",
         "auth_enabled",
         "auth_revision",
@@ -64,6 +66,7 @@ class State:
         self.index: Index = 0
         self.term: Term = 0
         self.ids_drawn = 0
+        self.answers = EntryAnswers()
         self.effects: list[bytes] = []
         self.cluster_changed = False
         self.key_bytes_max = self.fast_value_bytes_max = 0

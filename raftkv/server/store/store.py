@@ -18,6 +18,7 @@ from raftkv.common.limits import Limits
 from raftkv.common.units import Index, Milliseconds, NodeId, Revision, Term
 from raftkv.errors import Corruption, InvalidRequest
 from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, ENTRY_NOOP, Entry
+from raftkv.server.store.answer_size import answer_bytes_max
 from raftkv.server.store.apply import apply_batch
 from raftkv.server.store.auth.commands import read_auth
 from raftkv.server.store.auth.users import load_auth
@@ -300,19 +301,20 @@ class Store:
 
     # Applying log entries.
 
-    def apply(self, entry: Entry) -> list[list[Answer]]:
+    def apply(self, entry: Entry, is_awaited: bool = True) -> list[list[Answer]]:
         """Apply one committed entry. Returns one list of answers per write group (the writes of one connection).
 
-        An entry without writes gives an empty list.
+        An entry without writes gives an empty list. Without `is_awaited`, no client waits for the answers, so only the
+        small ones and those that a session keeps are built. That has no influence on the store.
 
         Raises Corruption for an entry that cannot be decoded.
         """
         while True:
-            answers = self.apply_step(entry)
+            answers = self.apply_step(entry, is_awaited)
             if answers is not None:
                 return answers
 
-    def apply_step(self, entry: Entry) -> list[list[Answer]] | None:
+    def apply_step(self, entry: Entry, is_awaited: bool = True) -> list[list[Answer]] | None:
         """Like `apply`, but stop after a few milliseconds.
 
         Returns None if the entry is not finished: call it again with the same entry. Until the entry is finished, the
@@ -320,7 +322,8 @@ class Store:
         """
         began_s = perf_counter()
         answers: list[list[Answer]] | None = None
-        steps = self._steps or self._apply_in_steps(entry)
+        steps = self._steps or self._apply_in_steps(entry, is_awaited)
+        self._mvcc.begin_step()
         try:
             next(steps)
         except StopIteration as end:
@@ -331,7 +334,7 @@ class Store:
             self.on_step(entry, perf_counter() - began_s)
         return answers
 
-    def _apply_in_steps(self, entry: Entry) -> Steps[list[list[Answer]]]:
+    def _apply_in_steps(self, entry: Entry, is_awaited: bool) -> Steps[list[list[Answer]]]:
         assert entry.index == self.applied_index + 1, "entries are applied in order, without gaps (5.3)"
         assert entry.term >= self.applied_term, "terms never decrease along the log (3.5)"
         self.keyspace.may_be_changed = True
@@ -340,6 +343,7 @@ class Store:
         if entry.kind == ENTRY_COMMANDS:
             time_ms, groups = _decode(entry)
             state.index, state.term, state.ids_drawn = entry.index, entry.term, 0
+            state.answers.begin_entry(state.cluster.settings, is_awaited)
             answers = yield from apply_batch(state, time_ms, groups)
         elif entry.kind == ENTRY_CONFIGURATION:
             state.cluster.configure(entry.data)
@@ -474,7 +478,7 @@ class Store:
         reply_bytes_max = self._state.cluster.settings.range_reply_bytes_max
         cursor: Cursor
         if command[0] == READ_TXN:
-            cursor = TxnCursor(self._mvcc, command, reply_bytes_max)
+            cursor = TxnCursor(self._mvcc, command, reply_bytes_max, answer_bytes_max(self._state.cluster.settings))
         elif command[0] == RANGE:
             self._mvcc.stats.ranges += 1
             cursor = open_range(self._mvcc, command, reply_bytes_max)

@@ -142,6 +142,8 @@ def status_of(error: RaftKVError) -> Status:
     """
     if error.may_have_happened and error.code == "no_quorum":
         return _OUTCOME_UNKNOWN
+    if "answer_bytes_max" in error.details:  # etcd's text would blame the size of the request, and give no advice.
+        return Status(INVALID_ARGUMENT, f"etcdserver: {error.message}")
     for cls in type(error).__mro__:
         code = getattr(cls, "code", "")
         status = _STATUSES.get(code)

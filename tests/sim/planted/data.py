@@ -308,12 +308,12 @@ def nested_compare_too_late() -> Iterator[None]:
     execute, plan = transactions._execute, transactions._plan
 
     def execute_late(
-        mvcc: Mvcc, chosen: Plan, reply_bytes_max: int, revision: int | None = None
+        mvcc: Mvcc, chosen: Plan, reply_bytes_max: int, size: Any, revision: int | None = None
     ) -> Steps[list[list[Any]]]:
         responses: list[list[Any]] = []
         for command in chosen.operations[0][3 if chosen.outcomes[0] else 4]:
             late = yield from plan(mvcc, [TXN, 0, [], [command], []], revision)
-            responses += yield from execute(mvcc, late, reply_bytes_max, revision)
+            responses += yield from execute(mvcc, late, reply_bytes_max, size, revision)
         return responses
 
     with swapped(transactions, "_execute", execute_late):

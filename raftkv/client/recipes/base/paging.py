@@ -11,6 +11,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.results import KeyValue, RangeResult, TxnResult
 from raftkv.client.sansio.txn import Operation, Range, Txn
 from raftkv.common.units import Revision
+from raftkv.errors import RequestTooLarge
 from raftkv.wire.commands import READ_TXN, SERIALIZABLE, prefix_range_end
 
 PAGE_KEYS: Final = 500
@@ -35,8 +36,26 @@ def ranges_of(done: TxnResult) -> list[RangeResult]:
 
 
 async def read(kv: ClientOperations, *reads: Operation) -> list[RangeResult]:
-    """Run these reads in one transaction, and return their answers, which are all from one revision."""
-    return ranges_of(await kv.txn().then(*reads).commit())
+    """Run these reads in one transaction, and return their answers, which are all from one revision.
+
+    If the answers are too large for one transaction, several read at the revision of the first one.
+    """
+    try:
+        return ranges_of(await kv.txn().then(*reads).commit())
+    except RequestTooLarge:
+        if len(reads) < 2:
+            raise
+    half = len(reads) // 2
+    first = await read(kv, *reads[:half])
+    revision = first[0].revision
+    rest = await read(kv, *(_at(revision, each) for each in reads[half:]))
+    return first + [found._replace(revision=revision) for found in rest]
+
+
+def _at(revision: Revision, operation: Operation) -> Operation:
+    """The same range at `revision`, unless it names another one."""
+    command = operation.command
+    return Operation([*command[:5], command[5] or revision, *command[6:]])
 
 
 async def read_since(kv: ClientOperations, reads: Txn[Awaitable[TxnResult]], revision: Revision) -> TxnResult:

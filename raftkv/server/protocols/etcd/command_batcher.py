@@ -4,7 +4,7 @@ Each `flush` submits one Group (a batch of commands) per kind of command.
 
 Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this
 member. Writes and leader-only lease requests are forwarded to the leader, because clients of etcd do not follow
-redirects. A long range is read in pages and encoded over several iterations of the event loop.
+redirects. A long range is read in pages. Long responses are encoded over several iterations of the event loop.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from raftkv.server.protocols.budgets.answers import POLL_S, ListTurn
 from raftkv.server.protocols.etcd.handlers import Reply
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.server.protocols.etcd.translate.encoding import Headers
+from raftkv.server.protocols.etcd.translate.long_answers import PROTOBUF, Encoding, LongAnswer, long_answer
 from raftkv.server.protocols.etcd.translate.long_ranges import (
     KEYS_PER_TURN,
     EncodePart,
@@ -29,7 +30,20 @@ from raftkv.server.protocols.etcd.translate.long_ranges import (
 )
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
-from raftkv.wire.commands import FAILED, GET, RANGE, READS, SERIALIZABLE, Answer, Command, command_bytes, error_of
+from raftkv.wire.commands import (
+    DELETE_RANGE,
+    FAILED,
+    GET,
+    RANGE,
+    READ_TXN,
+    READS,
+    SERIALIZABLE,
+    TXN,
+    Answer,
+    Command,
+    command_bytes,
+    error_of,
+)
 from raftkv.wire.etcd.statuses import Status, status_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.validate import is_plain_put, plain_value_bytes_max
@@ -49,6 +63,10 @@ class ResponseWriter(Protocol):
 
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
         """Receive a range response that was built in steps. Its key-values are already encoded by `encode_part`."""
+        ...
+
+    def on_parts(self, tag: int, parts: list[bytes]) -> None:
+        """Receive any other response that was built in steps. It is already encoded by `encoding`."""
         ...
 
     def on_failure(self, tag: int, status: Status) -> None: ...
@@ -81,11 +99,13 @@ class CommandBatcher:
         *,
         in_bytes: bool = False,
         encode_part: EncodePart = protobuf_part,
+        encoding: Encoding = PROTOBUF,
     ) -> None:
         """With `in_bytes`, `responses` also accepts encoded protobuf, which is faster for the most frequent methods."""
         self._server = server
         self._in_bytes = in_bytes
         self._encode_part = encode_part
+        self._encoding = encoding
         self._headers: Headers | None = None
         self._key_bytes_max = server.api.limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(server.api.limits)
@@ -232,6 +252,12 @@ class CommandBatcher:
                 and self._start_page(tag, call, command, answer)
             ):
                 continue
+            if command[0] in (TXN, READ_TXN, DELETE_RANGE):
+                long = long_answer(command[0], answer, ids, self._encoding)
+                if long is not None:
+                    self._server.answer_budget.hold(long, long.unread_bytes)
+                    asyncio.get_running_loop().call_soon(self._encode_answer, tag, call, long)
+                    continue
             del pending[tag]
             method = call.method
             encoded = method.encoded(answer, headers) if self._in_bytes and method.encoded is not None else None
@@ -260,6 +286,19 @@ class CommandBatcher:
     def _fail(self, tag: int, status: Status) -> None:
         if self._responses is not None:
             self._responses.on_failure(tag, status)
+
+    def _encode_answer(self, tag: int, call: _Pending, long: LongAnswer) -> None:
+        """Do one step of encoding a long response to a transaction or a delete."""
+        if self._pending.get(tag) is not call or self._responses is None:
+            long.cancel()
+            return
+        parts = long.step()
+        if parts is None:
+            asyncio.get_running_loop().call_soon(self._encode_answer, tag, call, long)
+            return
+        del self._pending[tag]
+        self._responses.on_parts(tag, parts)
+        self._responses.on_batch_end()
 
     # Range responses that are too long to read or encode in one step.
 

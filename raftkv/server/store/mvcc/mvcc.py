@@ -34,7 +34,7 @@ from raftkv.server.store.mvcc.records import (
     revision_of,
 )
 from raftkv.server.store.stats import StoreStats
-from raftkv.server.store.steps import KEYS_PER_STEP
+from raftkv.server.store.steps import BYTES_PER_WORK, KEYS_PER_STEP, OPERATION_WORK, WORK_PER_STEP
 from raftkv.wire.commands import Command
 
 _SLICE_BYTES_MAX = 1024 * 1024  # One step of a scan reads about this much from the keyspace at most.
@@ -89,6 +89,7 @@ class Mvcc:
     __slots__ = (
         "_committed_history_bytes",
         "_deleted_revision",
+        "_step_ends_at",
         "active",
         "compact_revision",
         "events",
@@ -103,6 +104,7 @@ class Mvcc:
         "sizes",
         "stats",
         "sub",
+        "work",
     )
 
     def __init__(self, keyspace: Keyspace, revision: Revision, compact_revision: Revision, leases: Leases) -> None:
@@ -125,6 +127,8 @@ class Mvcc:
         self.is_applying = False
         self.keys_per_step = KEYS_PER_STEP
         self.keys_scanned = 0  # The keys that range reads have scanned so far. It approximates the time they took.
+        self.work = 0  # All other work of commands so far, in the same unit (steps.py).
+        self._step_ends_at = WORK_PER_STEP
         # The events of the log entry that is being applied. They are added to the store's digest, the running checksum
         # that shows whether members have diverged.
         self.events: list[bytes] = []
@@ -136,6 +140,19 @@ class Mvcc:
         """The size of all versions that were superseded since the store was opened, and of the tombstones."""
         frozen_bytes = 0 if self.frozen is None else self.frozen.superseded_bytes
         return self._committed_history_bytes + frozen_bytes + self.active.superseded_bytes
+
+    def begin_step(self) -> None:
+        """Call this before a command or a read is started or continued."""
+        self._step_ends_at = self.keys_scanned + self.work + WORK_PER_STEP
+
+    def has_worked_a_step(self) -> bool:
+        """Count one more operation. Returns True if it is time to yield."""
+        self.work += OPERATION_WORK
+        return self.keys_scanned + self.work >= self._step_ends_at
+
+    def count_bytes(self, size_bytes: int) -> None:
+        """Count the work of copying this many bytes."""
+        self.work += size_bytes // BYTES_PER_WORK
 
     def count_events(self, events: Sequence[bytes]) -> None:
         """Update the statistics with events of the log entry that was just applied."""
@@ -231,6 +248,7 @@ class Mvcc:
             active.supersede(key, old[:POINTER_BYTES])
             active.superseded_bytes += len(old)
         record = header + key + value
+        self.count_bytes(len(record) if old is None else len(record) + len(old))
         if self.sizes is not None:
             self.sizes.change(key, old, record)
         active.add(key, record, record)
@@ -256,6 +274,7 @@ class Mvcc:
         create_revision, _, lease = _unpack_generation(record, POINTER_BYTES)
         header: bytes = _pack_header(revision, self.sub, DELETE_EVENT, 0, 0, 0, len(key))
         tombstone = header + key
+        self.count_bytes(len(record))
         pointers = [record[:POINTER_BYTES], header[:POINTER_BYTES]]
         older = active.past.get(key)
         if older is None:

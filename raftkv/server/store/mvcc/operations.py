@@ -9,9 +9,10 @@ from typing import Any, Iterator, Sequence
 from raftkv.common.units import Revision
 from raftkv.errors import KeyNotFound, KeyTooLarge
 from raftkv.errors.base import how_to_raise
+from raftkv.server.store.answer_size import AnswerSize
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import ReplyBudget, range_bound
-from raftkv.server.store.mvcc.records import key_of, key_value, lease_of, value_of, without_value
+from raftkv.server.store.mvcc.records import HEADER_BYTES, key_of, key_value, lease_of, value_of, without_value
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import (
     COUNT_ONLY,
@@ -69,12 +70,16 @@ def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
     record = mvcc.get(command[2])
     if record is None:
         return [RANGE, mvcc.revision_in_progress(), [], False, 0]
+    mvcc.count_bytes(len(record))
     found = key_value(without_value(record) if flags & KEYS_ONLY else record)
     return [RANGE, mvcc.revision_in_progress(), [found], False, 1]
 
 
-def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[list[Any]]]]:
-    """Apply one DELETE_RANGE. Returns the count, and the previous key-values in key order if requested."""
+def delete_range(mvcc: Mvcc, command: Sequence[Any], size: AnswerSize) -> Steps[tuple[int, list[list[Any]]]]:
+    """Apply one DELETE_RANGE. Returns the count, and the previous key-values in key order if requested.
+
+    They are counted in `size`, and are incomplete if that drops the answer.
+    """
     _, _, key, range_end, flags = command
     count = 0
     previous: list[list[Any]] = []
@@ -84,7 +89,9 @@ def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[li
         mvcc.delete(records)
         count += len(records)
         if flags & PREV_KV:
-            previous += map(key_value, records)
+            size.add(len(records), sum(map(len, records)) - HEADER_BYTES * len(records))
+            if not size.is_dropped:
+                previous += map(key_value, records)
     return count, previous
 
 

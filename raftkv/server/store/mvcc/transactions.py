@@ -4,18 +4,21 @@ There are three passes, so that an error means no change at all. First all compa
 evaluated on the state before the transaction. That selects the branches: the plan. Then the operations of the plan are
 checked, all puts before all ranges. Then they are executed at one revision. Each operation sees the changes of those
 before it.
+
+All responses share one limit (answer_size.py). Once the answer is dropped, only the writes are still executed.
 """
 
 from typing import Any, Final
 
 from raftkv.common.units import Revision
 from raftkv.errors import KeyNotFound
+from raftkv.server.store.answer_size import AnswerSize, read_too_large
 from raftkv.server.store.mvcc import operations
 from raftkv.server.store.mvcc.creation_ranges import open_range
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import check_revision, compacted, range_bound
 from raftkv.server.store.mvcc.records import create_revision_of, lease_of, revision_of, value_of, version_of
-from raftkv.server.store.steps import Steps
+from raftkv.server.store.steps import RANGE_WORK, Steps
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_MOD,
@@ -53,8 +56,8 @@ class Plan:
         self.outcomes: list[bool] = []
 
 
-def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answer]:
-    """Apply a validated TXN.
+def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSize) -> Steps[Answer]:
+    """Apply a validated TXN. Its answer is counted in `size`, and is incomplete if that drops it.
 
     Raises KeyNotFound, LeaseNotFound, FutureRevision or Compacted; nothing has changed then.
     """
@@ -63,16 +66,18 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answe
     _check_puts(mvcc, plan)
     _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
-    responses = yield from _execute(mvcc, plan, reply_bytes_max)
+    responses = yield from _execute(mvcc, plan, reply_bytes_max, size)
     return [OK, mvcc.finish(), plan.outcomes[0], responses]
 
 
-def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, revision: Revision) -> Steps[Answer]:
-    """Answer a validated READ_TXN at a revision. Raises FutureRevision or Compacted."""
+def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, size: AnswerSize, revision: Revision) -> Steps[Answer]:
+    """Answer a validated READ_TXN at a revision. Raises FutureRevision, Compacted or RequestTooLarge."""
     plan = yield from _plan(mvcc, [TXN, *command[1:]], revision)
     _check_ranges(mvcc, plan)
     mvcc.stats.txns += 1
-    responses = yield from _execute(mvcc, plan, reply_bytes_max, revision)
+    responses = yield from _execute(mvcc, plan, reply_bytes_max, size, revision)
+    if size.is_too_large:
+        raise read_too_large(size.bytes_max, "split the transaction, or set a limit on its ranges")
     return [OK, revision, plan.outcomes[0], responses]
 
 
@@ -89,11 +94,16 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         compares: list[Command] = operation[2]
         succeeded = True
         for compare in compares:
+            if mvcc.has_worked_a_step():
+                yield from _pause(mvcc, revision)
             key: bytes = compare[2]
             range_end: bytes = compare[4]
             is_now = revision is None or revision == mvcc.revision
             if not range_end:
-                succeeded = _holds(compare, mvcc.get(key) if revision is None else mvcc.get_at(key, revision))
+                record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)
+                if record is not None:
+                    mvcc.count_bytes(len(record))
+                succeeded = _holds(compare, record)
             elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):
                 # This is a fast path: most range compares ask whether a prefix has no keys.
                 succeeded = _holds(compare, None)
@@ -107,6 +117,13 @@ def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Ste
         for inner in reversed(branch):
             waiting.append(inner)  # noqa: PERF402 (compiled, this loop needs no iterator)
     return plan
+
+
+def _pause(mvcc: Mvcc, revision: Revision | None) -> Steps[None]:
+    """End a step. Raises Compacted if a read's `revision` is compacted before the next one."""
+    yield
+    if revision is not None:
+        check_revision(mvcc, revision)
 
 
 def _holds(compare: Command, record: bytes | None) -> bool:
@@ -137,11 +154,11 @@ def _holds(compare: Command, record: bytes | None) -> bool:
 def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> Steps[bool]:
     """Evaluate a compare for each key of its range. An empty range is treated like a missing key."""
     is_empty = True
+    mvcc.work += RANGE_WORK
     for number, records in enumerate(operations.pieces(mvcc, compare[2], compare[4], revision)):
         if number:
-            yield
-            if revision is not None:
-                check_revision(mvcc, revision)  # The revision may have been compacted during the yield.
+            yield from _pause(mvcc, revision)
+        mvcc.count_bytes(sum(map(len, records)))
         if not all(_holds(compare, record) for record in records):
             return False
         is_empty = is_empty and not records
@@ -188,7 +205,7 @@ def _check_ranges(mvcc: Mvcc, plan: Plan) -> None:
 
 
 def _execute(
-    mvcc: Mvcc, plan: Plan, reply_bytes_max: int, read_revision: Revision | None = None
+    mvcc: Mvcc, plan: Plan, reply_bytes_max: int, size: AnswerSize, read_revision: Revision | None = None
 ) -> Steps[list[list[Any]]]:
     """Execute a plan. Each response is the code of the operation, followed by its answer without the status.
 
@@ -200,6 +217,10 @@ def _execute(
     begun = 0
     for operation in plan.operations:
         kind: int = operation[0]
+        if kind == RANGE and size.is_dropped:
+            continue  # A range changes nothing, and `_check_ranges` has raised all of its errors.
+        if mvcc.has_worked_a_step():
+            yield from _pause(mvcc, read_revision)
         if kind == TXN:
             inner: list[list[Any]] = []
             responses.append([TXN, 0, plan.outcomes[begun], inner])
@@ -211,21 +232,33 @@ def _execute(
             responses[-1][1] = read_revision or mvcc.revision_in_progress()
         elif kind == PUT:
             previous = operations.put(mvcc, operation)
-            responses.append([PUT, mvcc.revision_in_progress(), previous])
+            if previous is not None:
+                size.add_all((previous,))
+            if not size.is_dropped:
+                responses.append([PUT, mvcc.revision_in_progress(), previous])
         elif kind == DELETE_RANGE:
             if operation[3]:
-                count, previous_all = yield from operations.delete_range(mvcc, operation)
+                mvcc.work += RANGE_WORK
+                count, previous_all = yield from operations.delete_range(mvcc, operation, size)
             else:
                 count, previous_all = operations.delete_key(mvcc, operation)
-            responses.append([DELETE_RANGE, mvcc.revision_in_progress(), count, previous_all])
+                size.add_all(previous_all)
+            if not size.is_dropped:
+                responses.append([DELETE_RANGE, mvcc.revision_in_progress(), count, previous_all])
         else:
             assert kind == RANGE, "validated"
             if operations.is_one_key(operation) and (read_revision is None or read_revision == mvcc.revision):
-                responses.append(operations.read_key(mvcc, operation))
-                continue
-            cursor = open_range(mvcc, operation, reply_bytes_max, live=read_revision is None, at=read_revision)
-            while not cursor.step():
-                yield
-            responses.append([RANGE, *cursor.answer()[1:]])
+                response = operations.read_key(mvcc, operation)
+                size.add_all(response[2])
+            else:
+                cursor = open_range(mvcc, operation, reply_bytes_max, live=read_revision is None, at=read_revision)
+                while not cursor.step():
+                    yield
+                response = [RANGE, *cursor.answer()[1:]]
+                size_before = size.size_bytes
+                size.add_all(response[2])
+                mvcc.work += RANGE_WORK
+                mvcc.count_bytes(size.size_bytes - size_before)
+            responses.append(response)
     outermost: list[list[Any]] = responses[0][3]
     return outermost

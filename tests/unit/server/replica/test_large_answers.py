@@ -2,10 +2,13 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
+from raftkv.server.replica import reads
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.reads import CURSORS_MAX
+from raftkv.server.store.answer_size import TOO_LARGE
 from raftkv.server.store.pools import reads as pool_reads
-from raftkv.wire.commands import LEASE_GRANT
+from raftkv.wire.commands import LEASE_GRANT, RANGE, READ_TXN, TXN
 from raftkv.wire.pools import CREATE, POOL_QUEUE, POOL_REQUEST, POOL_SET, POOLS
 from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
@@ -82,3 +85,50 @@ def test_few_ranges_are_read_in_part_at_a_time() -> None:
     run(bench)
     assert [sink.ends for sink in idle] == [1] * len(idle)
     assert bench.service.is_idle
+
+
+def transaction_group(sink: ResponseRecorder, kind: int, gets: int) -> Group:
+    ranges = [[RANGE, 0, b"big", b"", 0, 0, 0, 0, 0, 0, 0, 0]] * gets
+    return Group(sink, [1], [[kind, 0, [], ranges, []]], deadline_ms=1_000_000)
+
+
+def test_only_one_transaction_at_a_time_builds_a_long_answer(monkeypatch) -> None:
+    monkeypatch.setattr(reads, "CURSOR_BYTES", 5_000_000)
+    bench, sinks = with_big_value(), [ResponseRecorder() for _ in range(4)]
+    for sink in sinks:
+        bench.service.read_now(transaction_group(sink, READ_TXN, 30))
+    sinks[0].takes_answers = False  # A client that does not read cannot keep the others from their answers.
+    for _ in range(200):
+        run(bench, 1)
+        assert sum(each.built_bytes > 5_000_000 for each in bench.service._read_executor._read_in_part) <= 1
+    assert [sink.ends for sink in sinks] == [0, 1, 1, 1]
+    sinks[0].takes_answers = True
+    run(bench)
+    assert [len(sink.answers[0][0][3]) for sink in sinks] == [30] * 4
+
+
+def test_a_transaction_of_several_steps_waits_for_room() -> None:
+    bench, sink, has_room = with_big_value(), ResponseRecorder(), False
+    bench.service.hold_back_large_answers(lambda: has_room)
+    bench.service.read_now(transaction_group(sink, READ_TXN, 30))
+    run(bench)
+    assert not sink.answers
+    has_room = True
+    run(bench)
+    assert sink.ends == 1
+
+
+def test_the_answers_to_forwarded_writes_fit_into_a_message() -> None:
+    follower, leader, sink = Bench(), with_big_value(), ResponseRecorder()
+    follower.follow(2)
+    commands = [transaction_group(sink, TXN, gets).commands[0] for gets in (5, 9, 1)]
+    follower.service.forward(Group(sink, [1, 2, 3], commands, deadline_ms=1_000_000))
+    ((request_id, _, payload),) = follower.forwarder.forwarded
+    leader.service.on_forward(request_id, 1, payload)
+    leader.service.step(now_ms=1)
+    leader.apply_next()
+    ((_, _, payload),) = leader.forwarder.answered
+    assert len(payload) < Limits().peer_frame_bytes_max
+    follower.service.on_forward_answer(request_id, payload)
+    ((first, second, third),) = sink.answers
+    assert (len(first[3]), second, len(third[3])) == (5, TOO_LARGE, 1)

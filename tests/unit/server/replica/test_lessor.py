@@ -146,6 +146,15 @@ def test_lease_ttl_returns_the_keys(cluster: MiniCluster, leader: Member):
     ]
 
 
+def test_lease_ttl_refuses_too_many_bytes_of_keys(cluster: MiniCluster, leader: Member, monkeypatch):
+    monkeypatch.setattr("raftkv.server.replica.lessor.answer_bytes_max", lambda settings: len(b"on 7") - 1)
+    grant(cluster, leader)
+    sink = ask(leader, [LEASE_TTL, WITH_KEYS, 7], [LEASE_TTL, 0, 7])
+    cluster.settle()
+    ((refused, answered),) = sink.answers
+    assert (refused[1], answered[3]) == ("request_too_large", TTL_MS)
+
+
 def test_a_revoked_lease_is_forgotten_by_the_lessor(cluster: MiniCluster, leader: Member):
     for _ in range(50):
         grant(cluster, leader)

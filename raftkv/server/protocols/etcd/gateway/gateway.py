@@ -19,7 +19,7 @@ from raftkv.server.protocols.etcd.gateway import http, streams
 from raftkv.server.protocols.etcd.gateway.large_body import LargeBody
 from raftkv.server.protocols.etcd.handlers import Reply, RpcError, status_of_exception
 from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
-from raftkv.server.protocols.etcd.translate.json_out import range_part, write_message, write_range
+from raftkv.server.protocols.etcd.translate.json_out import JsonEncoding, range_part, write_message, write_range
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.protocols.http.cors import DEFAULT_POLICY, BrowserPolicy
@@ -29,7 +29,7 @@ from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, 
 from raftkv.wire.etcd.versions import GATEWAY_PREFIXES
 from raftkv.wire.identity import Caller
 
-Answer: TypeAlias = Message | LongRange | Status
+Answer: TypeAlias = Message | LongRange | list[bytes] | Status
 
 
 class Gateway:
@@ -42,7 +42,7 @@ class Gateway:
         self._browsers = browsers
         self.server = server
         self._table = table
-        self._batcher = CommandBatcher(server, self, encode_part=range_part)
+        self._batcher = CommandBatcher(server, self, encode_part=range_part, encoding=JsonEncoding())
         self._waiting: dict[int, asyncio.Future[Answer]] = {}
         self._next_tag = 0
         self._is_scheduled = False
@@ -70,7 +70,10 @@ class Gateway:
         answer = await self.call(procedure, message, metadata, timeout_ms, remote_address(request.transport))
         if isinstance(answer, Status):
             return http.error_response(answer)
-        parts = write_range(answer) if isinstance(answer, LongRange) else [write_message(answer).encode()]
+        if isinstance(answer, list):
+            parts = answer
+        else:
+            parts = write_range(answer) if isinstance(answer, LongRange) else [write_message(answer).encode()]
         if sum(map(len, parts)) <= LARGE_ANSWER_BYTES:
             return web.Response(body=b"".join(parts), headers=http.JSON_HEADERS)
         return web.Response(body=LargeBody(parts, request, self.server.answer_budget), headers=http.JSON_HEADERS)
@@ -156,6 +159,9 @@ class Gateway:
 
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
         self._resolve(tag, long_range)
+
+    def on_parts(self, tag: int, parts: list[bytes]) -> None:
+        self._resolve(tag, parts)
 
     def on_failure(self, tag: int, status: Status) -> None:
         self._resolve(tag, status)

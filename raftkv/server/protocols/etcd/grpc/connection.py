@@ -269,6 +269,8 @@ class ProcedureCall:
             self._has_sent_headers = True
             http2.send_headers(self._stream, RESPONSE_HEADERS)
         http2.send_data(self._stream, prefixed(data))
+        if len(data) > LARGE_ANSWER_BYTES:
+            self._connection.server.answer_budget.hold(self._connection, len(data))
         self.counts.sent += 1
         self._connection.schedule_flush()
 
@@ -768,16 +770,17 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self.server.answer_budget.hold(self, len(data))
 
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
+        self.on_parts(tag, protobuf_parts(long_range))
+
+    def on_parts(self, tag: int, parts: list[bytes]) -> None:
         stream = self.http2.streams.get(tag)
         if stream is None:
             return
-        parts = deque(protobuf_parts(long_range))
         size_bytes = sum(map(len, parts))
         if size_bytes <= MIB:
             self.on_response(tag, b"".join(parts))
             return
-        parts[0] = prefix_of(size_bytes) + parts[0]
-        self._long_answers[tag] = parts
+        self._long_answers[tag] = deque([prefix_of(size_bytes) + parts[0], *parts[1:]])
         self.server.answer_budget.hold(self, size_bytes)
         self.http2.send_headers(stream, RESPONSE_HEADERS)
         self._send_part(stream)

@@ -155,4 +155,24 @@ def write_range(long_range: LongRange) -> list[bytes]:
     return [*parts, b"}"]
 
 
+class JsonEncoding:
+    """The gateway's Encoding of long answers (long_answers.py). The long list is the last field of its message."""
+
+    def key_values(self, shell: Message, field: str, key_values: Sequence[Any]) -> bytes:
+        return range_part(key_values)
+
+    def operation(self, name: str, parts: list[bytes]) -> list[bytes]:
+        return [f'{{"{name}":'.encode(), *parts, b"}"]
+
+    def message(self, shell: Message, field: str, items: list[list[bytes]]) -> list[bytes]:
+        text = write_message(shell)
+        if not items:
+            return [text.encode()]
+        parts = [f'{text[:-1]},"{field}":['.encode()]  # The shell is not empty, because it has a header.
+        for item in items:
+            parts += (*item, b",")
+        parts[-1] = b"]}"
+        return parts
+
+
 _BY_HAND: Final[dict[type[Message], Callable[[Any], str]]] = {kv.KeyValue: _key_value, rpc.ResponseHeader: _header}

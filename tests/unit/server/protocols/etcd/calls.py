@@ -170,6 +170,9 @@ class RecordingWriter:
     def on_long_range(self, tag: int, long_range: LongRange) -> None:
         self.on_response(tag, rpc.RangeResponse.FromString(b"".join(protobuf_parts(long_range))))
 
+    def on_parts(self, tag: int, parts: list[bytes]) -> None:
+        self.on_response(tag, b"".join(parts))
+
     def on_failure(self, tag: int, status: Status) -> None:
         assert tag not in self.failures, "answered once"
         self.failures[tag] = status

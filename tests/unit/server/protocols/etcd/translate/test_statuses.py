@@ -15,11 +15,11 @@ from raftkv.wire.etcd.statuses import _NUMBERS, _STATUSES, UNAVAILABLE, UNKNOWN,
 
 # Errors of the client library, of the start, or of sessions. Clients of etcd never get them.
 NEVER_AT_THIS_DOOR = {
-    *("session_expired", "session_window", "answer_dropped", "too_many_sessions"),
+    *("session_expired", "session_window", "too_many_sessions"),
     *("client_closed", "missing_extra", "config", "data_directory_in_use", "wrong_data_directory"),
     *("incarnation_mismatch", "disk_failure"),
 }
-UNKNOWN_ON_PURPOSE = {"internal"}
+UNKNOWN_ON_PURPOSE = {"internal", "answer_dropped"}  # No client of etcd repeats a call that ends so.
 
 
 def test_every_error_has_a_status_or_a_reason_to_have_none() -> None:
