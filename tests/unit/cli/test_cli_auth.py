@@ -97,7 +97,8 @@ def test_a_refused_login_is_one_line(cli, cluster):
 def test_changes_of_users_and_roles(cli, cluster, words, stdin, asked):
     cluster.instead[asked[0]] = lambda *_: None
     assert cli(*words, stdin=stdin) == (OK, b"OK\n", "")
-    assert cluster.asked == [asked]
+    before = [("status", {})] if asked[0] == "auth_enable" else []  # for its warnings about the peer ports
+    assert cluster.asked == [*before, asked]
     assert cli(*words, "-o", "json", stdin=stdin).document == {"ok": True}
 
 
