@@ -168,10 +168,14 @@ class WatchService:
 
     def step(self) -> None:
         """Start watches and waits whose barrier read has succeeded, and deliver events. Once per loop iteration."""
+        waits = self._hub.waits
+        waits.step()
         if self.openings:
             for _ in range(min(OPENINGS_PER_STEP, len(self.openings))):
                 self.openings.popleft().begin()
-            self._hub.waits.forget_answer()
+                if waits.is_step_over:
+                    break
+            waits.forget_answer()
         self._hub.step()
         if self.openings or self._hub.has_backlog:
             self._schedule()

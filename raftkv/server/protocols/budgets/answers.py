@@ -13,6 +13,7 @@ STALL_S: Final = 10.0
 READ_BYTES_MIN: Final = 1 * MIB  # A client that reads less than this within STALL_S counts as stalled.
 # While the member is short of memory, a range response is refused once it has grown to this size.
 BUILT_BYTES_WHEN_SHORT: Final = 16 * MIB
+WHOLE_BYTES_MAX: Final = 256 * MIB  # A larger answer would take too long to encode in one step.
 POLL_S: Final = 0.02  # Polling is needed because a transport does not report that its client has read some bytes.
 
 
@@ -46,7 +47,8 @@ class ListTurn:
 class AnswerBudget:
     """One memory budget for the large answers of all connections of a member.
 
-    - While the budget is used up, reads with large answers wait (replica/reads.py). Small reads continue.
+    - While the budget is used up, reads with large answers wait (replica/reads.py), and so do large watch events
+      and large answers to waits (store/watch/). Small ones continue.
     - Range responses of several pages ("lists") are built one at a time, so that half-built lists cannot block each
       other by holding memory. A list may use three quarters of the budget; the rest is for shorter answers.
     - A list that can never fit is refused. A long list is also refused while the whole member is short of memory.
@@ -58,6 +60,10 @@ class AnswerBudget:
         self.shortage: Callable[[], Overloaded | None] = lambda: None
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
+        # The limit of a watch's response that cannot be sent in pieces. Encoding makes several copies of it.
+        self.whole_bytes_max = min(bytes_max // 6, WHOLE_BYTES_MAX)
+        # What the watches of etcd's API hold of revisions that they have not received in full (etcd/watch.py).
+        self.collected_bytes = 0
         # This maps each connection to (unread bytes, time), to detect clients that have stalled. The pair is reset each
         # time the client has read another READ_BYTES_MIN. Each new answer adds its size to the unread bytes.
         self._holders: WeakKeyDictionary[AnswerHolder, tuple[int, float]] = WeakKeyDictionary()

@@ -6,6 +6,8 @@ Watches start in the order of their requests, because clients expect the respons
 response per revision; a watch that reads history gets many revisions in one. No revision is split over responses,
 unless the client accepts fragments. Events are encoded once for all watchers that get the same batch.
 
+So a revision is collected in memory before it is sent. A watch is cancelled if the member has no memory for that.
+
 If the member cannot deliver events any more, because it has no leader, is behind or shuts down, the stream ends with
 `Unavailable`. Clients then continue on another member, from the last revision they saw.
 """
@@ -16,6 +18,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Sequence
 
+from raftkv.common.limits import MIB
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.common.varints import varint
 from raftkv.errors import Compacted, InvalidRequest, Overloaded, RaftKVError
@@ -32,6 +35,10 @@ from raftkv.wire.identity import MEMBER
 from raftkv.wire.watching import check_watch
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+TOO_LARGE: Final = (
+    "raftkv: the events of revision {} need more than the {} MiB that this member has for them: "
+    "watch without prev_kv, or delete fewer keys at a time"
+)
 # At most this many progress requests are pending per stream. Further ones get no response. etcd also ignores progress
 # requests while its watches lag.
 PROGRESS_REQUESTS_MAX: Final = 128
@@ -110,6 +117,9 @@ class _Watch:
     events: list[bytes] = field(default_factory=list)
     event_bytes: int = 0
     revision: Revision = 0
+    # The bytes in `events` and `fragments`, and those of them that were encoded for this watch, not shared by another.
+    collected_bytes: int = 0
+    own_bytes: int = 0
 
 
 class WatchStream:
@@ -161,6 +171,7 @@ class WatchStream:
         self._has_ended = True
         self._server.api.on_stop.discard(self._on_stop)
         for watch in self._watches.values():
+            self._release(watch)
             if watch.watcher is not None:
                 self._watching.close(watch.watcher)
         self._watches.clear()
@@ -294,11 +305,11 @@ class WatchStream:
         else:
             self._end_watch(watch)
 
-    def _end_watch(self, watch: _Watch) -> None:
-        """End a watch that the client has cancelled."""
+    def _end_watch(self, watch: _Watch, reason: str = "") -> None:
+        """End a watch that the client has cancelled, or that this member cancels for `reason`."""
         self._watching.close(watch.watcher)
         self._drop(watch)
-        self._call.reply(self._response(watch.watch_id, canceled=True))
+        self._call.reply(self._response(watch.watch_id, canceled=True, cancel_reason=reason))
 
     def on_canceled(self, tag: int, error: RaftKVError) -> None:
         watch = self._watches.get(tag)
@@ -322,6 +333,7 @@ class WatchStream:
 
     def _drop(self, watch: _Watch, error: RaftKVError | None = None) -> None:
         self._watches.pop(watch.tag, None)
+        self._release(watch)
         if self._ids.get(watch.watch_id) is watch:
             del self._ids[watch.watch_id]
             if isinstance(error, Compacted) and len(self._compacted_ids) < self._server.api.limits.watchers_max:
@@ -345,24 +357,31 @@ class WatchStream:
         watch = self._watches.get(tag)
         if watch is None:
             return
+        is_shared = ENCODING in batch.encoded
         made = encode_batch(batch, self._server)
         watch.quiet = False
         if watch.events or batch.more or (watch.fragment and made.bytes_max >= FRAGMENT_BYTES_MAX):
-            self._collect(watch, batch, made)
+            self._collect(watch, batch, made, is_shared)
             return
         reply, prefix = self._call.reply, watch.prefix
         for response in made.responses:
             reply(prefix + response)
 
-    def _collect(self, watch: _Watch, batch: Batch, made: Encoded) -> None:
+    def _collect(self, watch: _Watch, batch: Batch, made: Encoded, is_shared: bool) -> None:
         """Buffer events and send them by revision.
 
         This slow path is for revisions that span several batches or must be sent in fragments.
         """
+        budget = self._server.answer_budget
         for revision, events in made.revisions:
             if watch.events and watch.revision != revision:
                 self._send_events(watch, batch.live)
             watch.revision = revision
+            size_bytes = sum(map(len, events))
+            watch.collected_bytes += size_bytes
+            if not is_shared:
+                watch.own_bytes += size_bytes
+                budget.collected_bytes += size_bytes
             for data in events:
                 if watch.fragment and watch.events and watch.event_bytes + len(data) >= FRAGMENT_BYTES_MAX:
                     self._send_events(watch, batch.live, fragment=True)
@@ -370,6 +389,13 @@ class WatchStream:
                 watch.event_bytes += len(data)
         if watch.events and not batch.more:
             self._send_events(watch, batch.live)
+        elif watch.events and max(watch.collected_bytes, budget.collected_bytes) > budget.whole_bytes_max:
+            self._end_watch(watch, TOO_LARGE.format(watch.revision, budget.whole_bytes_max // MIB))
+
+    def _release(self, watch: _Watch) -> None:
+        """Stop counting the collected events of a watch, because they are sent or the watch has ended."""
+        self._server.answer_budget.collected_bytes -= watch.own_bytes
+        watch.collected_bytes = watch.own_bytes = 0
 
     def _send_events(self, watch: _Watch, live: bool, *, fragment: bool = False) -> None:
         """Turn the collected events into a response or a fragment.
@@ -382,6 +408,7 @@ class WatchStream:
         watch.events, watch.event_bytes = [], 0
         if not fragment:
             fragments, watch.fragments = watch.fragments, []
+            self._release(watch)
             for response in fragments:
                 self._call.reply(response)
 

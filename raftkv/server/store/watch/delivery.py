@@ -3,7 +3,7 @@
 Apply passes it the events of each entry. They are queued per watched range, shared by all watchers of that range, until
 `step` delivers them. A watcher whose sink accepts no events, or that is behind by more than the queue holds, becomes
 lagging (etcd: unsynced). It reads history in slices from its own position until it has caught up. Lagging watchers
-delay no others and need no queue.
+delay no others and need no queue. So a watcher with large events also lags while the member has no memory for them.
 
 Each watcher receives every event of its range once and in order. The module uses no clock and no sockets.
 """
@@ -22,7 +22,7 @@ from raftkv.server.store.mvcc.ranges import compacted, range_bound
 from raftkv.server.store.mvcc.records import key_of, revision_of
 from raftkv.server.store.stats import StoreStats
 from raftkv.server.store.tally import Tally, is_over_share, share_text
-from raftkv.server.store.watch.waits import Waits
+from raftkv.server.store.watch.waits import LARGE_BYTES, Waits
 from raftkv.server.store.watch.watch_index import WatchedRange, WatchIndex
 from raftkv.server.store.watch.watcher import Batch, Event, Watcher, WatchSink, split_into_batches
 from raftkv.wire.identity import MEMBER_USER
@@ -36,6 +36,8 @@ HISTORY_BYTES_PER_STEP = 256 * 1024
 PROGRESS_PER_TICK = 256
 # One call of `step` delivers about this many bytes at most. An event counts once for each watcher that receives it.
 BYTES_PER_STEP = 4 * 1024 * 1024
+# The previous values in the queues of all ranges together. Unlike the events, they are read only for the watches.
+QUEUED_PREV_BYTES_MAX = 16 * 1024 * 1024
 
 
 class WatchHub:
@@ -62,7 +64,11 @@ class WatchHub:
         self._fed_revision: Revision = 0
         self._now_ms: Milliseconds = 0
         self._delivered_bytes = 0  # The bytes delivered in the current step.
+        self._prev_bytes = 0  # The size of the previous values that were queued since all queues were last cleared.
+        self._sharing: WatchedRange | None = None  # The only range that keeps its batches for further watchers.
         self.events_delivered = 0
+        # Whether there is memory for another large batch. Memory is freed as clients read their events and answers.
+        self.has_room: Callable[[], bool] = lambda: True
 
     # Attaching the hub to a store, and receiving the store's events.
 
@@ -74,9 +80,7 @@ class WatchHub:
         assert self._mvcc is None, "no store is attached"
         for watcher in self.watchers:
             self._lag(watcher)
-        for watched in self._touched:
-            watched.clear()
-        self._touched.clear()
+        self._clear_queues()
         self._mvcc, self._access, mvcc.stats = mvcc, access, self.stats
         self._fed_revision = mvcc.revision
         self.waits.attach(mvcc, access)
@@ -119,7 +123,11 @@ class WatchHub:
 
     def _add(self, mvcc: Mvcc, watched: WatchedRange, event: Event) -> None:
         limits = self._limits
-        if len(watched.events) >= limits.watch_queue_events_max or watched.size_bytes >= limits.watch_queue_bytes_max:
+        if (
+            len(watched.events) >= limits.watch_queue_events_max
+            or watched.size_bytes >= limits.watch_queue_bytes_max
+            or (watched.prev_wanted and self._prev_bytes >= QUEUED_PREV_BYTES_MAX)
+        ):
             # The range's queue is full. Watchers that have not received all queued events become lagging: they read the
             # remaining ones, and this event, from history.
             for watcher in watched.watchers:
@@ -131,6 +139,7 @@ class WatchHub:
             return
         if watched.prev_wanted and event.prev is None:
             event.prev = mvcc.get_at(key_of(event.record), revision_of(event.record) - 1)
+            self._prev_bytes += len(event.prev or b"")
         watched.events.append(event)
         watched.size_bytes += len(event.record) + (len(event.prev) if event.prev is not None else 0)
         if not watched.dirty:
@@ -238,7 +247,7 @@ class WatchHub:
         """Whether `step` has something to do now."""
         if self._mvcc is None or self._mvcc.is_applying:
             return False
-        if self._progress_requests and self._may_answer_progress:
+        if self.waits.has_backlog or (self._progress_requests and self._may_answer_progress):
             return True
         if not self.watchers:
             return False
@@ -246,7 +255,7 @@ class WatchHub:
             return True
         # Only the first few lagging watchers are checked, so this may miss work for the others. They still make
         # progress: `tick` calls `step` regardless of this result, and `step` rotates the list.
-        return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
+        return any(map(self._can_catch_up, islice(self._lagging, LAGGING_PER_STEP)))
 
     def step(self) -> None:
         """Deliver queued events for a few milliseconds."""
@@ -267,9 +276,7 @@ class WatchHub:
             if watcher in self.watchers and watcher not in self._lagging:
                 self._deliver_live(watcher)
         if self._touched and not ready and not self.dirty:
-            for watched in self._touched:
-                watched.clear()
-            self._touched.clear()
+            self._clear_queues()
         if self._lagging:
             self._catch_up(self._mvcc)
         if self._progress_requests:
@@ -293,6 +300,12 @@ class WatchHub:
                 if watcher.sink.takes_events:
                     watcher.sink.on_progress(watcher.tag, self._mvcc.revision)
 
+    def _clear_queues(self) -> None:
+        for watched in self._touched:
+            watched.clear()
+        self._touched.clear()
+        self._prev_bytes = 0
+
     def _queue_ready(self) -> None:
         for watched in self.dirty:
             watched.dirty = False
@@ -310,6 +323,12 @@ class WatchHub:
         if not watcher.sink.takes_events:
             self._lag(watcher)
             return
+        # The watchers of one range follow each other in `_ready`. If all ranges kept their batches, thousands of them
+        # could each hold an encoded copy of the same large value.
+        if watched is not self._sharing:
+            if self._sharing is not None:
+                self._sharing.batches.clear()
+            self._sharing = watched
         shared = (watcher.cursor, watcher.flags & (NO_PUT | NO_DELETE | WATCH_PREV_KV))
         batches = None if watcher.first_revision else watched.batches.get(shared)
         if batches is None:
@@ -317,6 +336,9 @@ class WatchHub:
             batches = split_into_batches(watcher, events, size_bytes, more=False, live=True)
             if not watcher.first_revision:
                 watched.batches[shared] = batches
+        if watched.size_bytes > LARGE_BYTES and _is_large(batches) and not self.has_room():
+            self._lag(watcher)
+            return
         watcher.cursor = watched.next_cursor
         self._deliver(watcher, batches)
 
@@ -350,6 +372,9 @@ class WatchHub:
         watched.live -= 1
         self._lagging[watcher] = None
 
+    def _can_catch_up(self, watcher: Watcher) -> bool:
+        return watcher.sink.takes_events and (not watcher.needs_room or self.has_room())
+
     def _catch_up(self, mvcc: Mvcc) -> None:
         """Read some history for the watcher that is furthest behind. Other watchers that need it receive it too."""
         examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
@@ -357,7 +382,7 @@ class WatchHub:
             del self._lagging[watcher]
             self._lagging[watcher] = None
         self._cancel_compacted(mvcc, examined)
-        takers = [watcher for watcher in examined if watcher in self._lagging and watcher.sink.takes_events]
+        takers = [watcher for watcher in examined if watcher in self._lagging and self._can_catch_up(watcher)]
         if not takers:
             return
         start = min(watcher.history_position for watcher in takers)
@@ -365,7 +390,13 @@ class WatchHub:
         chosen = [watcher for watcher in takers if following is None or watcher.history_position < following]
         del chosen[LAGGING_PER_STEP:]
         by_range: dict[WatchedRange, list[Event]] = {watcher.watched: [] for watcher in chosen}
-        for record in records:
+        prev_bytes = 0
+        for number, record in enumerate(records):
+            # The events of deletions are small, but their previous values need not be. Those end the slice, too.
+            if prev_bytes >= HISTORY_BYTES_PER_STEP:
+                records, following = records[:number], Event(record).position
+                chosen = [watcher for watcher in chosen if watcher.history_position < following]
+                break
             event: Event | None = None
             for watched in self._index.match(key_of(record)):
                 events = by_range.get(watched)
@@ -374,6 +405,7 @@ class WatchHub:
                     if watched.prev_wanted and event.prev is None:
                         before = revision_of(record) - 1
                         event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
+                        prev_bytes += len(event.prev or b"")
                     events.append(event)
         within = 0  # If `records` ends in the middle of a revision, this is that revision. Otherwise it is 0.
         if following is not None and records and revision_of(records[-1]) == revision_of(following):
@@ -401,6 +433,10 @@ class WatchHub:
             wanted = watcher.wanted([event for event in events if event.position >= position])
             more = bool(wanted) and revision_of(wanted[-1].record) == within
             own = shared[name] = split_into_batches(watcher, wanted, self._limits.watch_fragment_bytes, more=more)
+        # A few more events can complete a large revision, which etcd's API sends as a whole.
+        watcher.needs_room = (_is_large(own) or watcher.unfinished_revision != 0) and not self.has_room()
+        if watcher.needs_room:
+            return
         continued = bool(own) and revision_of(own[0].events[0].record) == watcher.unfinished_revision
         batches = own
         if watcher.unfinished_revision and not continued and within != watcher.unfinished_revision:
@@ -439,3 +475,7 @@ class WatchHub:
         for sink in [sink for sink in self._progress_requests if sink not in behind]:
             for done in self._progress_requests.pop(sink, ()):
                 done(self._mvcc.revision)
+
+
+def _is_large(batches: Sequence[Batch]) -> bool:
+    return sum(batch.size_bytes for batch in batches) > LARGE_BYTES

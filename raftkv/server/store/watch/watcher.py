@@ -102,6 +102,7 @@ class Watcher:
     first_revision: Revision = 0  # Events before this revision are not delivered.
     unfinished_revision: Revision = 0  # The revision whose events were only partly delivered so far, or 0.
     queued: bool = False
+    needs_room: bool = False  # Its next events from history are large, and the member had no memory for them.
     idle_since_ms: Milliseconds = 0
 
     def check_access(self, access: Access) -> RaftKVError | None:

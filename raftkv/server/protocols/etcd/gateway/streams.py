@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError, ShuttingDown
+from raftkv.server.protocols.budgets.answers import AnswerHolder
 from raftkv.server.protocols.etcd.gateway import http
 from raftkv.server.protocols.etcd.handlers import Reply, RpcError, RpcHandler, status_of_exception
 from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
@@ -23,6 +24,7 @@ from raftkv.server.protocols.etcd.translate.json_out import write_message
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.protocols.http.cors import SERVER
 from raftkv.server.protocols.http.received_bytes import check_received, received_by, release_received
+from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.transport.addresses import remote_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, Status, status_of
 from raftkv.wire.identity import Caller
@@ -32,7 +34,7 @@ MESSAGES_PER_TURN: Final = 32  # After this many messages of one client, the rea
 CLOSE_TIMEOUT_S: Final = 1.0
 
 
-class StreamCall:
+class StreamCall(AnswerHolder):
     """An RpcCall whose responses are collected until the HTTP handler sends them."""
 
     def __init__(
@@ -42,11 +44,14 @@ class StreamCall:
         metadata: Mapping[str, str],
         caller: Caller,
         timeout_ms: Milliseconds,
+        transport: asyncio.Transport | None,
     ) -> None:
         self.metadata = metadata
         self.caller = caller
         self.timeout_ms = timeout_ms
         self._procedure = procedure
+        self._transport = transport
+        self._answer_budget = server.answer_budget
         self._counts = server.calls.of(procedure.path)
         self._counts.started += 1
         server.calls.note_request(metadata.get("client-api-version"), is_stream=True)
@@ -73,6 +78,8 @@ class StreamCall:
         line = f'{{"result":{write_message(message)}}}'
         self._lines.append(line)
         self._queued_bytes += len(line)
+        if len(line) > LARGE_ANSWER_BYTES:
+            self._answer_budget.hold(self, len(line))
         self._counts.sent += 1
         self._changed.set()
 
@@ -82,6 +89,20 @@ class StreamCall:
             self.status = status
             self._counts.handled[status.number if status is not None else 0] += 1
             self._changed.set()
+
+    # The AnswerHolder interface, which the member's budget for large answers uses.
+
+    @property
+    def unread_bytes(self) -> int:
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return 0
+        # While a line is being sent, the transport has a second copy of it.
+        return self._queued_bytes + transport.get_write_buffer_size()
+
+    def end_unread(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
 
     # Called by the HTTP handler.
 
@@ -135,7 +156,7 @@ async def serve(
             raise ShuttingDown()
     except http.NOT_STARTED as error:
         return http.refusal_response(error)
-    call = StreamCall(server, procedure, metadata, caller, timeout_ms)
+    call = StreamCall(server, procedure, metadata, caller, timeout_ms, request.transport)
     reader: asyncio.Task[None] | None = None
     if only_message is not None:
         call.receive(only_message)
@@ -232,7 +253,7 @@ async def serve_websocket(
     )
     socket.headers.update(SERVER)
     await socket.prepare(request)
-    call = StreamCall(server, procedure, metadata, caller, 0)
+    call = StreamCall(server, procedure, metadata, caller, 0, request.transport)
     writer = asyncio.ensure_future(_write_frames(socket, call))
     received = received_by(request)
     if received is not None:

@@ -479,3 +479,31 @@ def test_watches_wait_no_longer_than_a_request(run: Run) -> None:
 
 def test_it_is_in_the_table() -> None:
     assert PROCEDURES["/etcdserverpb.Watch/Watch"].gateway == ("/watch",)
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+@pytest.mark.parametrize(
+    ("ends", "bytes_max", "cancelled"),
+    [([b"l"], 4_000_000, 0), ([b"l"], 2_000_000, 1), ([b"l", b"l"], 4_000_000, 0), ([b"l", b"m"], 4_000_000, 1)],
+    ids=["it fits", "too large", "watches of one range share it", "too large together"],
+)
+def test_a_watch_is_cancelled_if_there_is_no_memory_to_collect_a_revision(
+    run: Run, ends: list[bytes], bytes_max: int, cancelled: int, fragment: bool
+) -> None:
+    async def main() -> None:
+        client = WatchClient(ServerRig())
+        budget = client.rig.server.answer_budget
+        budget.whole_bytes_max = bytes_max
+        client.put(*((b"k%02d" % number, bytes(100_000)) for number in range(30)))
+        for end in ends:
+            client.create(range_end=end, prev_kv=True, fragment=fragment)
+        client.received()
+        client.do((DELETE, rpc.DeleteRangeRequest(key=b"k", range_end=b"l")))
+        responses = client.received()
+        reasons = [response.cancel_reason for response in responses if response.canceled]
+        assert len(reasons) == cancelled
+        assert all("watch without prev_kv" in reason for reason in reasons)
+        assert sum(len(response.events) for response in responses) == 30 * (len(ends) - cancelled)
+        assert budget.collected_bytes == 0
+
+    run(main())
