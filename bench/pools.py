@@ -16,7 +16,7 @@ from raftkv.common.limits import Limits
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.pools import commands
-from raftkv.server.store.steps import Steps
+from raftkv.server.store.steps import Steps, at_once
 from raftkv.server.store.store import Store
 from raftkv.wire import pools as wire
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, LIMITS_SET, OK, PUT, encode_batch
@@ -62,9 +62,13 @@ class Fleet:
             fleet.append(("small", {"cpu": 4, "mem": 64_000}))
             total = {name: sum(has.get(name, 0) for _, has in fleet) for name in capacity}
             # Not by a command, so that the first format is measured with as many machines.
-            self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], machines=dict(fleet), capacity=total))
+            at_once(
+                self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], machines=dict(fleet), capacity=total))
+            )
         if scenario.get("share") and has_teams:
-            self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], share=True, tenant_weights={"t1": 3}))
+            at_once(
+                self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], share=True, tenant_weights={"t1": 3}))
+            )
         with patch.object(commands, "choose_grants", no_grants):  # one decision for all fills the pool faster
             for _ in range((8 if scenario.get("small") else 3) * machines):
                 self.apply(self.request())

@@ -9,6 +9,7 @@ import pytest
 from raftkv.server.store.pools import commands, ladder, line, schedule
 from raftkv.server.store.pools.model import Request
 from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.steps import at_once
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE
 from raftkv.wire.pools import POOL_ASK, POOL_QUEUE, POOL_RELEASE, POOL_SET, POOL_SET_MACHINES, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import TEAMS_FORMAT
@@ -129,7 +130,7 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
                 name, share, weights = random.choice("abm"), random.random() < 0.8, random.choice([{}, {"ann": 3}])
                 for member in pair.members:
                     pools = member._state.pools
-                    pools.set_pool(name, replace(pools.pools[name], share=share, tenant_weights=weights))
+                    at_once(pools.set_pool(name, replace(pools.pools[name], share=share, tenant_weights=weights)))
             pair.apply(entry)
             if random.random() < 0.1:
                 pair.restart_second()

@@ -68,7 +68,7 @@ def set_pool(state: "State", command: Command) -> Steps[Answer]:
         pool = yield from _with_machines(state, name, pool, {**pool.machines, **machines[0]}, most)
     elif pool.machines and "capacity" in settings:
         raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
-    state.pools.set_pool(name, replace(pool, **settings))
+    yield from state.pools.set_pool(name, replace(pool, **settings))
     return [OK, (yield from schedule_pools(state))]
 
 
@@ -84,7 +84,7 @@ def configure_pool(state: "State", command: Command) -> Steps[Answer]:
     if "machines" in settings:
         pool = yield from _with_machines(state, name, pool, settings.pop("machines"), MACHINES_MAX)
     state.upgrade_format(TEAMS_FORMAT)
-    state.pools.set_pool(name, replace(pool, **settings))
+    yield from state.pools.set_pool(name, replace(pool, **settings))
     return [OK, (yield from schedule_pools(state))]
 
 
@@ -138,7 +138,7 @@ def delete_pool(state: "State", command: Command) -> Steps[Answer]:
     users = sorted(request.id for request in pools.requests.values() if name in request.demand)
     if users:
         raise PoolBusy(f"{len(users)} requests use or wait for pool {name!r}, for example {users[0]!r}")
-    pools.set_pool(name, None)
+    yield from pools.set_pool(name, None)
     return [OK, (yield from schedule_pools(state))]
 
 

@@ -14,7 +14,7 @@ from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_o
 from raftkv.server.store.pools.counts import RequestCounts
 from raftkv.server.store.pools.model import Pool, Request, unpack_pool, unpack_request
 from raftkv.server.store.pools.requests import Requests
-from raftkv.server.store.steps import Steps
+from raftkv.server.store.steps import Steps, at_once
 from raftkv.wire.pools import GRANT_PREFIX, KEY_PREFIX, REQUEST_PREFIX
 
 POOL_RECORD: Final = b"pool/p/"
@@ -48,13 +48,13 @@ class Pools:
         self._changed: set[bytes] = set()
         self._effects: list[bytes] = []
 
-    def set_pool(self, name: str, pool: Pool | None) -> None:
+    def set_pool(self, name: str, pool: Pool | None) -> Steps[None]:
         """Add or change a pool. None deletes it."""
         if pool is None:
             del self.pools[name]
         else:
             self.pools[name] = pool
-        self.requests.follow_pool(name)
+        yield from self.requests.follow_pool(name)
         self._mark_changed(POOL_RECORD + name.encode())
 
     def set_request(self, request: Request) -> None:
@@ -135,7 +135,7 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
             if name.startswith(POOL_RECORD):
                 pool_name = name[len(POOL_RECORD) :].decode()
                 loaded.pools[pool_name] = unpack_pool(data)
-                loaded.requests.follow_pool(pool_name)
+                at_once(loaded.requests.follow_pool(pool_name))
             elif name.startswith(REQUEST_RECORD):
                 # Request records sort after all pool records, so their pools are loaded by now.
                 loaded.requests.set(unpack_request(data))

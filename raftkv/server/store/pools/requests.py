@@ -12,7 +12,7 @@ from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
 from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms, main_pool
-from raftkv.server.store.steps import Pace
+from raftkv.server.store.steps import Pace, Steps
 
 
 class Requests:
@@ -77,7 +77,7 @@ class Requests:
         """Remove a request."""
         self._take_out(self.by_id.pop(request_id))
 
-    def follow_pool(self, name: str) -> None:
+    def follow_pool(self, name: str) -> Steps[None]:
         """A pool was added, replaced or deleted: update what depends on the settings that have changed."""
         pool, line = self.pools.get(name), self.lines.get(name)
         if pool is None:
@@ -99,15 +99,21 @@ class Requests:
             for request, number in waiting:
                 self._set_lane(request, number)
                 self._set_early(request, number)
+                if self.pace.ends_step():
+                    yield
             self._renew_deadlines()
         if old.grace_ms != pool.grace_ms:
             for request, number in waiting:
                 self._run_ms[number] = self._longest_run_ms(request)
+                if self.pace.ends_step():
+                    yield
             self.by_run = Ladder([(run_ms, number) for number, run_ms in self._run_ms.items() if run_ms])
             for request in self.granted.values():
                 if name in request.demand:
                     self.forget_end(request)
                     self.expect_end(request)
+                    if self.pace.ends_step():
+                        yield
         self.unsettled.add(name)
         for linked in [name, *line.links]:
             self.lines[linked].stale.update(self.lines[linked].tenants)

@@ -105,6 +105,16 @@ def test_a_step_works_on_few_requests_and_the_outcome_is_that_of_one_step(name, 
     assert len(sink.keys(1)) >= WAITING
 
 
+@pytest.mark.parametrize("settings", [{"age_weight": 7}, {"grace_ms": 7}])
+def test_a_setting_that_sorts_the_queue_again_is_applied_in_steps(settings, monkeypatch):
+    monkeypatch.setattr(steps, "POOL_REQUESTS_PER_STEP", PER_STEP)
+    store = crowded(True).store
+    data = encode_batch(0, [[None, True, 0, None, 0, [[POOL_SET, 0, "gpus", 0, settings]]]])
+    entry = Entry(store.applied_index + 1, 1, ENTRY_COMMANDS, data)
+    assert all(store.apply_step(entry) is None for _ in range(WAITING // PER_STEP))
+    assert store.apply(entry)[0][0][0] == 0
+
+
 def test_an_ordinary_entry_takes_one_step():
     bench = Bench()
     for number in range(2 * steps.POOL_REQUESTS_PER_STEP):

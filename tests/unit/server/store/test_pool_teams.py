@@ -14,6 +14,7 @@ from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA
+from raftkv.server.store.steps import at_once
 from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY, POOLS
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from tests.unit.server.store.stores import UPGRADE_FORMAT
@@ -26,7 +27,7 @@ class Teams(Bench):
         super().__init__()
         self.done(UPGRADE_FORMAT)
         pools = self.store._state.pools
-        pools.set_pool("gpus", replace(pools.pools["gpus"], **settings))
+        at_once(pools.set_pool("gpus", replace(pools.pools["gpus"], **settings)))
         self.done([POOL_TICK, 0])
 
     def want(self, name: str, tenant: str, gpus: int = 1, **options: Any) -> int:
@@ -234,7 +235,7 @@ def test_a_change_in_one_pool_starts_no_decision_in_another(monkeypatch: pytest.
 @pytest.mark.parametrize("machines", [{}, {f"m{number}": {"gpu": 1} for number in range(3)}])
 def test_a_wait_for_another_pool_idles_only_what_the_request_wants(machines: dict[str, dict[str, int]]) -> None:
     bench = Teams(capacity={"gpu": 3}, machines=machines, share=True)
-    bench.store._state.pools.set_pool("licences", Pool(capacity={"solver": 1}))
+    at_once(bench.store._state.pools.set_pool("licences", Pool(capacity={"solver": 1})))
     assert bench.ask("holder", demand={"licences": {"solver": 1}}, tenant="speech")
     assert not bench.ask("both", demand={"gpus": {"gpu": 1}, "licences": {"solver": 1}}, tenant="speech")
     assert [bool(bench.want(f"v{number}", "vision")) for number in range(3)] == [True, True, False]
