@@ -5,11 +5,11 @@ LONG_PYTEST := $(PYTEST) -o faulthandler_timeout=900
 ##@ Long
 
 test-long: ## long variations of what `test-all` runs, and every planted bug; an hour
-	@$(MAKE) test-long-units test-long-processes test-long-crowds test-merges test-long-torch test-newest
+	@$(MAKE) test-long-units test-long-processes test-long-crowds test-merges test-expensive test-long-torch test-newest
 test-long-units: $(DEV)
 	$(LONG_PYTEST) $(PARALLEL) -m "(slow_units or simulations) and long"
 test-long-processes: $(DEV) network-tools
-	$(LONG_PYTEST) $(PARALLEL) -m "processes and long and not (patroni or crowd or merges)"
+	$(LONG_PYTEST) $(PARALLEL) -m "processes and long and not (patroni or crowd or merges or expensive)"
 	$(LONG_PYTEST) -n 2 --dist loadfile -m timed
 # These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
 # its own. Celery's workers need both cores to get work done before they are killed.
@@ -44,6 +44,10 @@ test-damage: $(DEV) ## bits flip in the files of members under load (FLIPS=1000)
 
 test-merges: $(DEV) ## the merge platform of examples/, while schedulers, machines and members fail; ten minutes
 	$(LONG_PYTEST) -m "processes and merges and long"
+
+SEED ?= 1
+test-expensive: $(DEV) ## the most expensive legal requests to members with 512 MiB (SEED=1); needs root; three minutes
+	SEED=$(SEED) $(LONG_PYTEST) -raP -m "processes and expensive" tests/integration/test_expensive_requests.py
 
 test-week: $(DEV) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes
 	$(LONG_PYTEST) -raP -m long tests/integration/test_week.py

@@ -29,6 +29,7 @@ TARGETS: Final[dict[str, tuple[str, ...]]] = {
     "test-lowest": (),
     "test-etcd-clients": (),
     "test-merges": (),
+    "test-expensive": (),
     "sim": ("MINUTES=10",),
     "sim-fleet": ("MINUTES=10",),
     "jepsen": ("MINUTES=10",),
@@ -37,7 +38,7 @@ TARGETS: Final[dict[str, tuple[str, ...]]] = {
     "test-installs": (),
     "test-integrations": (),
     "test-compiled": (),
-    # The parts of test-long, besides test-merges. A failure in one neither hides the others nor repeats them.
+    # The parts of test-long, besides two above. A failure in one neither hides the others nor repeats them.
     "test-newest": (),
     "test-long-torch": (),
     "test-long-crowds": (),

@@ -65,7 +65,7 @@ def test_the_table_tells_passed_from_failed_and_skipped_and_only_passed_is_final
         "test-long-units", "echo '3 passed in 1.00s'; echo 'SKIPPED [1] a.py:1: no root'; echo '1 skipped in 1.00s'"
     )
     done, ran = checkout.check()
-    assert done.returncode == 1 and len(ran) == 20 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
+    assert done.returncode == 1 and len(ran) == 21 and {"sim 10", "sim-fleet 10", "jepsen 10"} < set(ran)
     assert f"| test-compose | skipped | {checkout.head()} | 0 | 20 skipped; no Docker engine |" in done.stdout
     assert f"| test-upgrade | failed | {checkout.head()} | 0 | 4 passed, 1 failed; tests/a.py::test_b |" in done.stdout
     assert f"| test-long-units | passed | {checkout.head()} | 0 | 3 passed, 1 skipped; no root |" in done.stdout
@@ -118,4 +118,4 @@ def test_a_check_that_is_stopped_lets_the_target_clean_up_and_goes_on_there(chec
     assert "| test-kubernetes | passed |" in table and "| test-upgrade | not run |" in table
     checkout.does("test-upgrade", "")
     done, ran = checkout.check()
-    assert (done.returncode, len(ran), ran[0]) == (0, 19, "test-upgrade")
+    assert (done.returncode, len(ran), ran[0]) == (0, 20, "test-upgrade")
