@@ -304,6 +304,7 @@ class Cluster:
         """Start a WAIT, whose answer is passed to `take`. Returns a function that cancels it. Raises RaftKVError."""
         with self.lock:
             wait = self._hub.waits.add(command, take, 0)
+            self._deliver()  # A large answer is left to the next step.
 
         def end() -> None:
             with self.lock:
@@ -372,6 +373,7 @@ class Cluster:
 
     def _deliver(self) -> None:
         while self._hub.has_backlog:
+            self._hub.waits.step()
             self._hub.step()
 
     # Leases and other timed events.
