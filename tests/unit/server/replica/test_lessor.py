@@ -146,6 +146,7 @@ def test_lease_ttl_returns_the_keys(cluster: MiniCluster, leader: Member):
     ]
 
 
+@pytest.mark.plain_build
 def test_lease_ttl_refuses_too_many_bytes_of_keys(cluster: MiniCluster, leader: Member, monkeypatch):
     monkeypatch.setattr("raftkv.server.replica.lessor.answer_bytes_max", lambda settings: len(b"on 7") - 1)
     grant(cluster, leader)

@@ -96,6 +96,7 @@ def requests_of(seed, *kinds):
     return [request for request in requests if (request.commands[0][0] in (READ_TXN, WAIT)) == bool(kinds)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_expensive_writes_change_the_store_as_without_bounds(seed, monkeypatch):
     # A session can keep less than the limit of an answer, or more.
@@ -125,6 +126,7 @@ def test_expensive_writes_change_the_store_as_without_bounds(seed, monkeypatch):
     assert dropped >= 8
 
 
+@pytest.mark.plain_build
 @pytest.mark.parametrize("is_awaited", [True, False])
 def test_an_answer_that_is_dropped_is_not_built(is_awaited, monkeypatch):
     built = []
@@ -152,6 +154,7 @@ def test_expensive_reads_are_answered_or_refused():
     assert refused == [(kind, message) for kind in ("a read of ranges", "a read of single keys", "many reads")]
 
 
+@pytest.mark.plain_build
 def test_each_step_of_an_expensive_request_does_little_work(monkeypatch):
     """Work is the number of keys that are scanned, compared, read and written, and of the KiB in them."""
     monkeypatch.setattr(mvcc, "WORK_PER_STEP", WORK_PER_STEP)
