@@ -6,13 +6,10 @@ from raftkv_cli.connect import is_etcd
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import Action, Verb
 
-STATUS_SECONDS_MAX = 2.0  # A member that does not answer delays `enable` by this time.
-
 
 def enable(call: Call) -> None:
     # The members are asked first, because afterwards their status needs a login.
-    timeout = min(call.settings.timeout_seconds, STATUS_SECONDS_MAX)
-    rows = [] if is_etcd(call.settings) else call.client.status(timeout=timeout)
+    rows = [] if is_etcd(call.settings) else call.client.status()
     call.client.auth_enable()
     call.show_ok()
     for finding in exposed_ports(rows, "exposures_with_users"):
