@@ -326,6 +326,11 @@ class MemberStatusView:
             errors=self._own_errors(),
         )
 
+    @property
+    def is_applying(self) -> bool:
+        """Whether a large entry is partly applied. Reads wait until its last step."""
+        return self._storage.store.is_applying
+
     async def read(self, *, serializable: bool) -> None:
         """Read one key as a client would. Raises the RaftKVError that the client would get."""
         command = builders.get(b"\0", serializable=serializable)

@@ -37,9 +37,11 @@ async def _read(view: MemberStatusView, *, serializable: bool, may_be_overloaded
 
 
 async def _is_alive(view: MemberStatusView) -> str:
-    # No read is answered while this member waits for a snapshot or installs one, and a restart would only delay the
-    # recovery. So the liveness check passes without a read.
-    return "" if view.refusal_without_store() else await _read(view, serializable=True, may_be_overloaded=True)
+    # No read is answered while this member waits for a snapshot, installs one, or applies a large entry. A restart
+    # would only begin that work again. So the liveness check passes without a read.
+    if view.refusal_without_store() or view.is_applying:
+        return ""
+    return await _read(view, serializable=True, may_be_overloaded=True)
 
 
 async def _data_corruption(view: MemberStatusView) -> str:

@@ -50,6 +50,8 @@ class MemberStatusView:
     def status(self) -> dict[str, Any]:
         return {"name": "<n1>", "id": 7, "role": "leader", "errors": ["a & b"]}
 
+    is_applying = False
+
     def refusal_without_store(self) -> None: ...
 
     def readiness(self) -> tuple[bool, str]:
@@ -409,6 +411,15 @@ def test_livez_passes_while_a_snapshot_is_installed_and_fails_when_reads_fail(ru
             assert parts(await rig.ask(request("/readyz")))[0] == 503
             rig.view.read_errors = {True: Diverged("another store")}
             assert parts(await rig.ask(request("/livez")))[2] == b"[-]serializable_read failed: another store\n"
+
+    run(scenario())
+
+
+def test_livez_waits_for_no_read_while_a_large_entry_is_applied(run: Run) -> None:
+    async def scenario() -> None:
+        async with opened() as rig:
+            rig.view.is_applying, rig.view.read_errors = True, {True: Diverged("no read is made")}
+            assert parts(await rig.ask(request("/livez")))[0] == 200
 
     run(scenario())
 
