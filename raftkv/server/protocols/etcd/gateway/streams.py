@@ -8,6 +8,7 @@ etcd. The same streams are offered as WebSockets, one message per frame.
 """
 
 import asyncio
+from collections import deque
 from typing import Any, Final, Mapping
 
 from aiohttp import HttpVersion11, WSMsgType, web
@@ -32,6 +33,7 @@ from raftkv.wire.identity import Caller
 BEARER: Final = "Bearer"
 MESSAGES_PER_TURN: Final = 32  # After this many messages of one client, the reader yields to the event loop.
 CLOSE_TIMEOUT_S: Final = 1.0
+_COPIES: Final = 3  # While a response is sent, it can exist as text, as bytes, and as a chunk in the transport.
 
 
 class StreamCall(AnswerHolder):
@@ -55,7 +57,7 @@ class StreamCall(AnswerHolder):
         self._counts = server.calls.of(procedure.path)
         self._counts.started += 1
         server.calls.note_request(metadata.get("client-api-version"), is_stream=True)
-        self._lines: list[str] = []
+        self._lines: deque[str] = deque()
         self._queued_bytes = 0
         self.api = server.api
         self._queued_bytes_max = server.api.limits.watch_buffer_bytes_max
@@ -79,7 +81,7 @@ class StreamCall(AnswerHolder):
         self._lines.append(line)
         self._queued_bytes += len(line)
         if len(line) > LARGE_ANSWER_BYTES:
-            self._answer_budget.hold(self, len(line))
+            self._answer_budget.hold(self, _COPIES * len(line))
         self._counts.sent += 1
         self._changed.set()
 
@@ -97,8 +99,7 @@ class StreamCall(AnswerHolder):
         transport = self._transport
         if transport is None or transport.is_closing():
             return 0
-        # While a line is being sent, the transport has a second copy of it.
-        return self._queued_bytes + transport.get_write_buffer_size()
+        return (_COPIES - 1) * self._queued_bytes + transport.get_write_buffer_size()
 
     def end_unread(self) -> None:
         if self._transport is not None:
@@ -126,12 +127,15 @@ class StreamCall(AnswerHolder):
             self.handler.on_abort()
             self.end(status)
 
-    async def wait(self) -> list[str]:
-        """Wait for the next responses. An empty list: the call has ended and all responses were returned."""
+    async def wait(self) -> deque[str]:
+        """Wait for the next responses. There are none if the call has ended and all responses were returned.
+
+        Remove each one when sending it. Otherwise an idle stream would keep its last responses in memory.
+        """
         while not self._lines and not self.has_ended:
             self._changed.clear()
             await self._changed.wait()
-        lines, self._lines = self._lines, []
+        lines, self._lines = self._lines, deque()
         return lines
 
     def on_sent(self) -> None:
@@ -181,8 +185,8 @@ async def _write(request: web.BaseRequest, call: StreamCall, headers: Mapping[st
     while lines := await call.wait():
         if response is None:
             response = await _start_response(request, {**http.JSON_HEADERS, **headers})
-        for line in lines:  # some clients parse each HTTP chunk as one message
-            await response.write(f"{line}\n".encode())
+        while lines:  # Some clients parse each HTTP chunk as one message.
+            await response.write(f"{lines.popleft()}\n".encode())
         call.on_sent()
     if response is None:
         if call.status is not None:
@@ -296,8 +300,8 @@ async def _read_frames(
 async def _write_frames(socket: web.WebSocketResponse, call: StreamCall) -> None:
     try:
         while lines := await call.wait():
-            for line in lines:
-                await socket.send_str(line)
+            while lines:
+                await socket.send_str(lines.popleft())
             call.on_sent()
         if call.status is not None:
             await socket.send_str(http.error_line(call.status))
