@@ -124,8 +124,6 @@ def flood(node, seconds):
     return [threading.Thread(target=run, args=(name, random.Random(f"{SEED} {name}"))) for name in floods]
 
 
-# The longest pause comes from "small items": a member decodes a whole read before it refuses the request. That takes
-# several times as much CPU time beside other clusters as on a quiet machine.
 def test_floods_by_each_protocol(make_cluster, is_timed):
     (node,) = make_cluster(size=1).start().nodes
     with node.connect() as connection:

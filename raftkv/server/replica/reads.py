@@ -366,7 +366,8 @@ class ReadExecutor:
         """
         group = unfinished.group
         # A range that has begun may finish, because its size is limited. That of a pool's listing is not.
-        is_admitted = unfinished.is_held_back or isinstance(unfinished.cursor, Cursor)
+        has_begun = unfinished.cursor is not None and not isinstance(unfinished.cursor, QueueCursor)
+        is_admitted = unfinished.is_held_back or has_begun
         answers: list[Answer] = []
         size_bytes = 0
         takes_answers = group.sink.takes_answers
