@@ -8,7 +8,6 @@ from typing import Any, Final, Protocol, Sequence
 
 from google.protobuf.message import Message
 
-from raftkv.common.limits import KIB, MIB
 from raftkv.common.varints import varint
 from raftkv.server.protocols.budgets.answers import AnswerHolder
 from raftkv.server.protocols.etcd.translate.long_ranges import KEYS_PER_TURN
@@ -18,10 +17,10 @@ from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
-STEP_BYTES: Final = MIB
+STEP_BYTES: Final = 1024 * 1024
 # Each key-value and each operation counts as this many bytes beside its data, so that KEYS_PER_TURN fill a step.
 _ITEM_STEP_BYTES: Final = STEP_BYTES // KEYS_PER_TURN
-_JOINED_BYTES: Final = 64 * KIB  # Shorter parts are joined, because each part is a write to the socket.
+_JOINED_BYTES: Final = 64 * 1024  # Shorter parts are joined, because each part is a write to the socket.
 _OPERATIONS: Final = {
     RANGE: "response_range",
     PUT: "response_put",
