@@ -226,6 +226,9 @@ def test_a_password_in_a_user_name_reaches_no_log_and_no_error(audited, caplog):
                 with pytest.raises((raftkv.errors.UserNotFound, PermissionDenied)) as raised:
                     call(name, *rest)
                 errors.append(raised.value)
+        for call, *names in ((root.user_grant_role, "root", name), (root.role_delete, name)):
+            with pytest.raises(raftkv.errors.RoleNotFound):
+                call(*names)
         root.user_add("bob:secret", None)
         root.user_add("team:carl", "x")
         root.user_grant_role("team:carl", "root")

@@ -168,8 +168,9 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
         outcome, reason = audit_log.REFUSED, answer[1]
     row = AUDITED[command[0]]
     subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
-    # A name may be NAME:PASSWORD by mistake. It is shown in full only if a user of that name has existed before.
-    if row.action.startswith("user.") and (outcome != audit_log.DONE or command[0] == users.USER_ADD):
+    # A name may be NAME:PASSWORD by mistake. It is shown in full only if that user or role is known to exist.
+    is_unproven = outcome != audit_log.DONE
+    if (is_unproven and row.action.startswith(("user.", "role."))) or command[0] == users.USER_ADD:
         subject = without_password(subject if type(subject) is str else json_line(subject))
     if command[0] == protocol.MOVE_LEADER and not subject and answer[0] == OK and answer[1]["leader"]:
         subject = answer[1]["leader"]["name"]  # The request named no target, so show the new leader.
@@ -177,6 +178,8 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
     for name, value in details.items():
         if name in _WORDS and type(value) is int:
             details[name] = _WORDS[name].get(value, value)
+        elif name == "role" and is_unproven and type(value) is str:  # User and role are easily swapped.
+            details[name] = without_password(value)
     audit_log.record(
         caller.user,
         address_of(caller),

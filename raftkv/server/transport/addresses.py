@@ -5,6 +5,7 @@ Names are not resolved here but at each connection attempt, because containers g
 
 from typing import TYPE_CHECKING
 
+from raftkv.common.input_text import without_password
 from raftkv.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -24,7 +25,9 @@ def split_address(text: str) -> tuple[str, int]:
     if any(character.isspace() or character in "/@" for character in host):
         raise ConfigError(f'must be HOST:PORT and no more, is "{text}"')
     if not (port_text.isascii() and port_text.isdigit()) or len(port_text) > 5 or int(port_text) > PORT_MAX:
-        raise ConfigError(f'must end in a port from 0 to {PORT_MAX}, is "{text}"')
+        # `--join` is easily taken for `--join-user`, whose value is NAME:PASSWORD.
+        shown = without_password(text) if any(map(str.isalpha, port_text)) and not text.startswith("[") else text
+        raise ConfigError(f'must end in a port from 0 to {PORT_MAX}, is "{shown}"')
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:

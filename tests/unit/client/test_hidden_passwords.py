@@ -4,6 +4,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ConfigError
+from raftkv.server.transport.addresses import split_address
 from raftkv.torch.url import read_url
 
 PASSWORDS = ["secret", "secret,secret", "secret/secret", "secret?secret", "secret@secret", "secret secret"]
@@ -25,6 +26,12 @@ def test_endpoints(scheme, password):
 def test_urls_of_pytorch(url):
     with pytest.raises(ConfigError) as raised:
         read_url(f"raftkv://{url}", {"TORCHELASTIC_RUN_ID": "run"})
+    assert "secret" not in str(raised.value)
+
+
+def test_a_login_in_place_of_an_address_of_a_member():
+    with pytest.raises(ConfigError, match="must end in a port") as raised:
+        split_address("root:secret")
     assert "secret" not in str(raised.value)
 
 
