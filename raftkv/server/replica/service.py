@@ -39,6 +39,7 @@ from raftkv.server.replica.no_store import NoStore, StoreCheck
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
+from raftkv.server.replica.repeated_scans import MAY_SCAN, refusals_of_scans
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
 from raftkv.server.replica.shares import COUNTED, Shares
 from raftkv.server.replica.space import SPACE, SpaceControl
@@ -341,8 +342,12 @@ class Service:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
             return
-        is_unlimited = group.caller.user is None and COUNTED.isdisjoint(map(_operation_of, group.commands))
-        admitted = group if is_unlimited else self._shares.admit(store, group)
+        operations = set(map(_operation_of, group.commands))
+        # The check of scans counts keys, so the store must be readable.
+        checks_scans = not MAY_SCAN.isdisjoint(operations) and self._state_machine.refusal is None
+        refused = refusals_of_scans(store, group.commands) if checks_scans else {}
+        is_unlimited = group.caller.user is None and not refused and COUNTED.isdisjoint(operations)
+        admitted = group if is_unlimited else self._shares.admit(store, group, refused)
         if admitted is not None:
             self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)

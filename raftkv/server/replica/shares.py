@@ -8,7 +8,7 @@ applying it would discard the password.
 The errors are those for an exhausted cluster-wide limit, because all raftkv and etcd clients can handle them.
 """
 
-from typing import Final, Hashable, Sequence
+from typing import Final, Hashable, Mapping, Sequence
 
 from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolRequests, TooManySessions
 from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
@@ -70,22 +70,27 @@ class Shares:
         # (kind, "role", role) for a role, or (kind, holder) for a user, tenant or pool. `kind` names the limit.
         self._claimed = Tally()
 
-    def admit(self, store: Store, group: Group) -> Group | None:
-        """Return the group of writes without the refused ones, or None if all were refused and answered."""
+    def admit(self, store: Store, group: Group, refused: Mapping[int, Answer]) -> Group | None:
+        """Return the group of writes without the refused ones, or None if all were refused and answered.
+
+        `refused` has the failures of the writes that another check has refused, by position.
+        """
         user = group.caller.user
         if user == MEMBER_USER:
             return group
         roles = store.quota_use.roles_of(user) if user else ()
         is_new_session = bool(user) and group.register and store.sessions.get(group.session or b"") is None
-        if not (roles or is_new_session):
+        if not (roles or is_new_session or refused):
             for command in group.commands:
                 if command[0] in COUNTED:
                     break
             else:
                 return group
-        return self._admit_each(store, group, roles, is_new_session)
+        return self._admit_each(store, group, refused, roles, is_new_session)
 
-    def _admit_each(self, store: Store, group: Group, roles: Sequence[str], is_new_session: bool) -> Group | None:
+    def _admit_each(
+        self, store: Store, group: Group, refused: Mapping[int, Answer], roles: Sequence[str], is_new_session: bool
+    ) -> Group | None:
         user = group.caller.user
         claims: Claims = []
         # Root has no per-user limit, because it must be able to repair a cluster that is nearly out of sessions.
@@ -104,6 +109,9 @@ class Shares:
         for position, command in enumerate(group.commands):
             if session is not None and command[1] in session.answers:
                 continue  # A retry gets the stored answer, so it uses no quota.
+            if position in refused:
+                refusals[position] = refused[position]
+                continue
             try:
                 self._claim(self._wanted_by(store, user, roles, command), claims)
             except RaftKVError as error:

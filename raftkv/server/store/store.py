@@ -501,6 +501,10 @@ class Store:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""
         return self._mvcc.list_keys(start, None, items_max)
 
+    def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:
+        """Count about `items_max` of the current keys in [start, end). Also returns the key to continue at, or None."""
+        return self._mvcc.scan_keys(start, end, items_max)
+
     def list_records(self, start: bytes, items_max: int) -> tuple[list[bytes], bytes | None]:
         """The records of the next keys from `start` on, and the key to continue at (None at the end)."""
         return self._mvcc.scan(start, None, None, items_max)

@@ -30,14 +30,20 @@ LIMIT_MAX: Final = 1_000
 SHORT_KEYS: Final = 64  # A range with at most this many keys is simply read and sorted.
 
 
+def uses_creation_order(command: Sequence[Any]) -> bool:
+    """Whether a valid RANGE can be answered from the index."""
+    _, flags, _, range_end, limit, revision, order, target, min_mod, max_mod, _, _ = command
+    is_queue = target == SORT_CREATE and order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
+    return bool(is_queue and revision <= 0 and not (flags & COUNT_ONLY or min_mod or max_mod))
+
+
 def open_range(
     mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, *, live: bool = False, at: Revision | None = None
 ) -> "RangeCursor | CreationCursor":
     """The cursor for a valid RANGE. For the arguments and errors see RangeCursor."""
-    _, flags, _, range_end, limit, revision, order, target, min_mod, max_mod, _, _ = command
-    is_queue = target == SORT_CREATE and order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
-    if is_queue and revision <= 0 and not (flags & COUNT_ONLY or min_mod or max_mod):
+    if uses_creation_order(command):
         return CreationCursor(mvcc, command, reply_bytes_max, live, at)
+    _, flags, _, range_end, _, _, _, _, min_mod, _, _, _ = command
     if min_mod > 0 and range_end and not live and flags & UNCOUNTED and not flags & COUNT_ONLY:
         return ChangedCursor(mvcc, command, reply_bytes_max, at)
     return RangeCursor(mvcc, command, reply_bytes_max, live=live, at=at)
