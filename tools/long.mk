@@ -46,7 +46,7 @@ test-merges: $(DEV) ## the merge platform of examples/, while schedulers, machin
 	$(LONG_PYTEST) -m "processes and merges and long"
 
 SEED ?= 1
-test-expensive: $(DEV) ## the most expensive legal requests to members with 512 MiB (SEED=1); needs root; three minutes
+test-expensive: $(DEV) ## the most expensive legal requests to members with 512 MiB (SEED=1); needs root; eight minutes
 	SEED=$(SEED) $(LONG_PYTEST) -raP -m "processes and expensive" tests/integration/test_expensive_requests.py
 
 test-week: $(DEV) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes

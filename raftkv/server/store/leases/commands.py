@@ -8,7 +8,7 @@ the leader's Lessor knows them.
 import struct
 from hashlib import blake2b
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
 from raftkv.errors.base import how_to_raise
@@ -130,11 +130,13 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
         if start:
             yield
         # Deleting a key detaches it from the lease, so each step takes the first keys that are left.
-        keys = list(islice(lease.keys, step_keys))
-        records = [mvcc.get(key) for key in keys]
-        assert None not in records, "an attached key exists"
-        mvcc.delete(cast(list[bytes], records))
-        mvcc.leases.lost_keys.extend((key, lease.user) for key in keys)
+        for key in list(islice(lease.keys, step_keys)):
+            if mvcc.has_worked_a_step():  # Large values end a step early.
+                yield
+            record = mvcc.get(key)
+            assert record is not None, "an attached key exists"
+            mvcc.delete_key(key, record)
+            mvcc.leases.lost_keys.append((key, lease.user))
     mvcc.leases.end(lease_id)
     mvcc.stats.leases_revoked += 1
     state.effects.append(_EFFECT.pack(b"e", lease_id, count))

@@ -3,6 +3,7 @@
 import gc
 import random
 from bisect import bisect_left
+from itertools import pairwise
 
 import pytest
 
@@ -64,3 +65,14 @@ def test_each_step_of_a_revocation_deletes_and_reports_the_next_few_keys() -> No
     assert sorted(set(lost)) == [*range(0, 95, 10), 95]
     assert [key for key, _ in store.leases.lost_keys] == keys
     assert list(map(key_of, store._mvcc.active.log[-95:])) == keys
+
+
+def test_large_values_shorten_the_steps_of_a_revocation() -> None:
+    driver = Driver(MemoryKeyspace())
+    store, lost = driver.store, [0]
+    driver.apply([LEASE_GRANT, 0, 7, 5_000])
+    for number in range(20):
+        driver.apply([PUT, 0, b"%02d" % number, bytes(1024 * 1024), 7, 0])
+    store.on_step = lambda entry, seconds: lost.append(len(store.leases.lost_keys))
+    assert driver.apply([LEASE_REVOKE, 0, 7])[0][2] == lost[-1] == 20
+    assert max(after - before for before, after in pairwise(lost)) <= 4
