@@ -33,6 +33,7 @@ from raftkv.server.raft.node import Raft
 from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_user, refusal_of_writes
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.large_appends import MAY_APPEND, refusals_of_appends
 from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.lessor import Lessor
 from raftkv.server.replica.no_store import NoStore, StoreCheck
@@ -343,9 +344,12 @@ class Service:
             group.refuse(refusal)
             return
         operations = set(map(_operation_of, group.commands))
-        # The check of scans counts keys, so the store must be readable.
-        checks_scans = not MAY_SCAN.isdisjoint(operations) and self._state_machine.refusal is None
-        refused = refusals_of_scans(store, group.commands) if checks_scans else {}
+        refused: dict[int, Answer] = {}
+        if self._state_machine.refusal is None:  # These checks read the store.
+            if not MAY_SCAN.isdisjoint(operations):
+                refused |= refusals_of_scans(store, group.commands)
+            if not MAY_APPEND.isdisjoint(operations):
+                refused |= refusals_of_appends(store, group.commands)
         is_unlimited = group.caller.user is None and not refused and COUNTED.isdisjoint(operations)
         admitted = group if is_unlimited else self._shares.admit(store, group, refused)
         if admitted is not None:
