@@ -20,6 +20,7 @@ import msgpack
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+import raftkv
 from raftkv.client.etcd.messages import txn_request
 from raftkv.common.limits import MIB, Limits
 from raftkv.wire import commands, pools
@@ -253,21 +254,28 @@ def test_the_end_of_a_lease_with_the_most_keys(members):
     large, leader = MEMORY_BYTES // len(VALUE), members.leader()
     span = {"key": b"leased/", "range_end": b"leased0", "prev_kv": True}
     with contextlib.ExitStack() as stack:
-        writer, watcher = (stack.enter_context(leader.connect(timeout_s=TIMEOUT_S)) for _ in range(2))
+        writer = stack.enter_context(leader.connect(timeout_s=TIMEOUT_S))
         writer.call([LEASE_GRANT, 0, 7, LEASE_TTL_MS])
         call_all(writer, ([PUT, 0, b"leased/large/%d" % n, VALUE, 7, 0] for n in range(large)), burst=8)
         call_all(writer, ([PUT, 0, b"leased/tiny/%d" % n, b"", 7, 0] for n in range(LIMITS.lease_keys_max - large)))
-        watcher.call([WATCH_CREATE, b"leased/", b"leased0", 0, WATCH_PREV_KV])
+        kv = stack.enter_context(raftkv.Client(members.endpoints, timeout=TIMEOUT_S))
+        watch = stack.enter_context(kv.watch(prefix="leased/", prev_kv=True))
         follower, other = members.followers()
-        responses, lines = (
-            stack.enter_context(grpc_watch(follower, **span)),
-            stack.enter_context(gateway_watch(other, **span)),
-        )
-        assert writer.call([LEASE_REVOKE, 0, 7])[2] == LIMITS.lease_keys_max
-        assert read_events(watcher, LIMITS.lease_keys_max) == large * len(VALUE)
+        for opened in (grpc_watch(follower, **span), gateway_watch(other, **span)):
+            stack.enter_context(opened)
+        began_s = time.monotonic()
+        _, revision, count = writer.call([LEASE_REVOKE, 0, 7])
+        print(f"the revocation took {time.monotonic() - began_s:.1f} s")
+        # A member that applies one entry for seconds sends its watches to another member, where clients resume them.
+        events = next(watch.batches()).events
+        assert len(events) == count == LIMITS.lease_keys_max
+        assert sum(len(event.prev_kv.value) for event in events) == large * len(VALUE)
+        members.wait_applied_equal(deadline_s=TIMEOUT_S)
         # etcd's API sends a revision as a whole.
-        assert "watch without prev_kv" in next(responses).cancel_reason
-        assert "watch without prev_kv" in json.loads(lines.readline())["result"]["cancel_reason"]
+        with grpc_watch(follower, **span, start_revision=revision) as responses:
+            assert "watch without prev_kv" in next(responses).cancel_reason
+        with gateway_watch(other, **span, start_revision=revision) as lines:
+            assert "watch without prev_kv" in json.loads(lines.readline())["result"]["cancel_reason"]
 
 
 def test_many_watches_and_waits_of_one_large_value(members):
