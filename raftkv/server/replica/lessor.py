@@ -264,7 +264,8 @@ class Lessor:
         # checkpoints.
         if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
             return EXPIRE
-        return CHECKPOINT if self._to_checkpoint else ""
+        # Behind a large entry, a checkpoint would hold up the keep-alives of its leases until that entry is applied.
+        return CHECKPOINT if self._to_checkpoint and not self._state_machine.store.is_applying else ""
 
     def tick(self, now_ms: Milliseconds) -> None:
         """Find the leases that are now due for expiry or for a checkpoint of their remaining time."""

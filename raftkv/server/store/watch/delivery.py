@@ -33,6 +33,8 @@ LAGGING_PER_STEP = 256
 LAGGING_EXAMINED_PER_STEP = 1024
 HISTORY_EVENTS_PER_STEP = 512
 HISTORY_BYTES_PER_STEP = 256 * 1024
+# A previous value counts as at least this much, because its pages may have to be read from disk and verified.
+PREV_READ_BYTES_MIN = 4096
 PROGRESS_PER_TICK = 256
 # One call of `step` delivers about this many bytes at most. An event counts once for each watcher that receives it.
 BYTES_PER_STEP = 4 * 1024 * 1024
@@ -388,6 +390,8 @@ class WatchHub:
         start = min(watcher.history_position for watcher in takers)
         records, following = read_events(mvcc, start, self._history_events_per_step, HISTORY_BYTES_PER_STEP)
         chosen = [watcher for watcher in takers if following is None or watcher.history_position < following]
+        # The slice may be cut short below. Keep those that are furthest behind, so that one always makes progress.
+        chosen.sort(key=lambda watcher: watcher.history_position)
         del chosen[LAGGING_PER_STEP:]
         by_range: dict[WatchedRange, list[Event]] = {watcher.watched: [] for watcher in chosen}
         prev_bytes = 0
@@ -405,7 +409,7 @@ class WatchHub:
                     if watched.prev_wanted and event.prev is None:
                         before = revision_of(record) - 1
                         event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
-                        prev_bytes += len(event.prev or b"")
+                        prev_bytes += max(len(event.prev or b""), PREV_READ_BYTES_MIN)
                     events.append(event)
         within = 0  # If `records` ends in the middle of a revision, this is that revision. Otherwise it is 0.
         if following is not None and records and revision_of(records[-1]) == revision_of(following):

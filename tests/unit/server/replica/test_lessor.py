@@ -572,3 +572,13 @@ def test_a_lease_request_ends_at_its_deadline(cluster: MiniCluster, leader: Memb
     cluster.pass_time(600)
     assert [error.code for error in sink.errors] == ["deadline_exceeded"]
     assert leader.service.is_idle
+
+
+def test_no_checkpoint_is_proposed_behind_a_large_entry(cluster: MiniCluster, leader: Member) -> None:
+    grant(cluster, leader)
+    leader.storage.store.is_applying = True
+    cluster.pass_time(TTL_MS * 6 // 10)
+    assert not entries_of(leader, CHECKPOINT_LEASES)
+    leader.storage.store.is_applying = False
+    cluster.pass_time(LATE_MS)
+    assert len(entries_of(leader, CHECKPOINT_LEASES)) == 1
