@@ -355,10 +355,14 @@ class Mvcc:
             newest.update(window.items)
             keys, cut = self._overlay(newest, start, stop if cut is None else cut, items_max, cut)
             records = []
+            history_bytes = 0  # The window's limit on bytes does not cover the versions that are read from history.
             for key in keys:
+                if history_bytes >= _SLICE_BYTES_MAX:
+                    return records, key
                 record = newest[key]
                 if record is None or revision_of(record) > revision:
                     record = self._superseded(key, revision)
+                    history_bytes += 0 if record is None else len(record)
                 if record is not None:
                     records.append(record)
         return records, window.resume if cut is None else cut

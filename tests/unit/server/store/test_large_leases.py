@@ -76,3 +76,18 @@ def test_large_values_shorten_the_steps_of_a_revocation() -> None:
     store.on_step = lambda entry, seconds: lost.append(len(store.leases.lost_keys))
     assert driver.apply([LEASE_REVOKE, 0, 7])[0][2] == lost[-1] == 20
     assert max(after - before for before, after in pairwise(lost)) <= 4
+
+
+def test_a_scan_from_before_a_revocation_reads_few_large_values_at_a_time() -> None:
+    """The members' comparison of their stores makes such scans, and so does a range with a revision."""
+    driver, keys = Driver(MemoryKeyspace()), [b"%02d" % number for number in range(20)]
+    driver.apply([LEASE_GRANT, 0, 7, 5_000])
+    for key in keys:
+        driver.apply([PUT, 0, key, bytes(600 * 1024), 7, 0])
+    revision, found, start = driver.store.revision, [], b"\0"
+    driver.apply([LEASE_REVOKE, 0, 7])
+    while start is not None:
+        records, start = driver.store._mvcc.scan(start, None, revision, 100)
+        assert len(records) <= 2
+        found += map(key_of, records)
+    assert found == keys
