@@ -588,11 +588,15 @@ def exposed_ports(rows: Sequence[Mapping[str, Any]], field: str) -> list[Finding
     They are notices, because a firewall or a network policy may protect a port, which its member cannot see.
     """
     names_by_code: dict[str, list[str]] = {}
+    unchecked: list[str] = []
     for row in rows:
-        for code in row.get(field) or ():
+        if not isinstance(codes := row.get(field), list):
+            unchecked.append(str(row["name"] or row["endpoint"]))
+            continue
+        for code in codes:
             names_by_code.setdefault(code, []).append(row["name"])
     found = [Finding(NOTICE, "cluster", *describe_exposure(code, names)) for code, names in names_by_code.items()]
-    if unchecked := [row["name"] or row["endpoint"] for row in rows if row.get(field) is None]:
+    if unchecked:
         text = f"the ports of {', '.join(unchecked)} were not checked for who can use them"
         repair = (
             "a member reports that only if it answers, has a store and is newer than version 0.5.0: "

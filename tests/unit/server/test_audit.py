@@ -69,9 +69,10 @@ async def test_text_of_users_forges_nothing(lines, caplog, text):
     assert line.isprintable()
     names, values = (parts := re.split(r" (\w+)=", line))[1::2], parts[2::2]
     assert names == ["user", "action", "object", "outcome", "reason", "detail"]
-    assert [*map(json.loads, values)] == [text, "user.grant-role", text, "refused", "permission_denied", {"role": text}]
+    name = text.replace(": user=root", ":***")  # A name that is not known to exist may be NAME:PASSWORD.
+    assert [*map(json.loads, values)] == [text, "user.grant-role", name, "refused", "permission_denied", {"role": name}]
     document = json.loads(JsonFormatter("n1").format(caplog.records[0]))
-    assert (document["user"], document["object"], document["outcome"]) == (text, text, "refused")
+    assert (document["user"], document["object"], document["outcome"]) == (text, name, "refused")
 
 
 @pytest.mark.parametrize("operation", audit.AUDITED)
