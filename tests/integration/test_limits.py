@@ -281,8 +281,7 @@ def _(node):
         refused(connection, [PUT, 0, b"k", b"v" * 2000, 0, 0], "value_bytes_max")
         refused(connection, [TXN, 0, [], [[PUT, 0, b"k", b"v" * 2000, 0, 0]], []], "value_bytes_max")
         connection.put(b"appended", b"v" * 1000)
-        connection.call([commands.APPEND, 0, b"appended", b"v" * 1000])  # as much as a client of etcd may write
-        refused(connection, [commands.APPEND, 0, b"appended", b"v" * 1000], "value_bytes_max")
+        refused(connection, [commands.APPEND, 0, b"appended", b"v"], "value_bytes_max")
 
 
 @row("etcd_value_bytes_max", "grpc", on="requests")

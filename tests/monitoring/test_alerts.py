@@ -70,10 +70,14 @@ def test_a_cluster_without_any_backup_is_reported_after_two_hours(project, tmp_p
 
 
 def test_the_examples_of_the_manual(project, tmp_path):
-    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", (project / "docs/monitoring.md").read_text(), re.DOTALL))
+    found = re.findall(r"```(\w+)\n(.*?)```", (project / "docs/monitoring.md").read_text(), re.DOTALL)
+    blocks, (plain, for_tls) = dict(found), [text for language, text in found if language == "yaml"]
     (tmp_path / "alerts.yaml").write_text((project / "deploy/prometheus/alerts.yaml").read_text())
-    (tmp_path / "prometheus.yaml").write_text(blocks["yaml"])
-    run_promtool("check", "config", str(tmp_path / "prometheus.yaml"))
+    for name in ("ca.pem", "me.pem", "me-key.pem"):
+        (tmp_path / name).touch()
+    for text in (plain, plain + for_tls.replace("/etc/prometheus/raftkv", str(tmp_path))):
+        (tmp_path / "prometheus.yaml").write_text(text)
+        run_promtool("check", "config", str(tmp_path / "prometheus.yaml"))
     messages = 'raftkv_celery_messages{prefix="celery",queue="emails",state="%s"}'
     series = {messages % "waiting": "35+0x10", messages % "held": "6+0x10"}
     run_rules_on(project, tmp_path, series, [expect(blocks["promql"], 10, {"{}": 3})])
