@@ -156,7 +156,8 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
     """
     expected = json.loads((data / "backup.json").read_text())
     unpack(data / "backup.tar.xz", tmp_path)
-    for name, status in expected.pop("status").items():
+    statuses = expected.pop("status")
+    for name, status in statuses.items():
         assert json.loads(snapshot("status", str(tmp_path / name), "-o", "json")) == status
     with Cluster(ClusterOptions(size=1, cluster_name="new", environment=ALONE)) as cluster:
         (node,) = cluster.nodes
@@ -164,8 +165,10 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
         snapshot("restore", str(tmp_path / "backup-etcd.db"), "--data-dir", str(tmp_path / "other"), *member)
         place = ("--data-dir", str(node.data_directory), "-o", "json")
         revision = json.loads(snapshot("restore", str(tmp_path / "backup.rkv"), *place, *member))["revision"]
-        # The first revision of a restored cluster depends on the time.
-        assert revision > expected["keys"]["revision"]
+        # The first revision of a restored cluster depends on the time. The recorded one is that of the release's own
+        # restore, which has 16 digits with 0.5.0. A restore exceeds those only if it replaces that data, as below.
+        recorded = expected["keys"]["revision"]
+        assert max(statuses["backup.rkv"]["revision"], recorded if recorded < 10**14 else 0) < revision < 10**14
         expected["keys"]["revision"], expected["content hash"][1] = revision, str(revision)
         cluster.start()
         asked = [name for name in questions.QUESTIONS if name in expected]
@@ -188,6 +191,17 @@ def test_a_restored_member_keeps_its_revision_and_renews_no_lease_of_the_backup(
             request = {"ID": kv.leases()[0]}
         answer = protocols.gateway(endpoint, "lease/keepalive", request, protocols.root_token(endpoint))
         assert "TTL" not in json.loads(answer)["result"], "to a client of etcd, the lease has expired"
+
+
+@pytest.mark.parametrize(
+    "folder", [path for path in FORMATS if (path / "restored.tar.xz").exists()], ids=lambda p: p.name
+)
+def test_a_restore_that_replaces_restored_data_exceeds_its_revision(folder: Path, tmp_path: Path) -> None:
+    unpack(folder / "backup.tar.xz", tmp_path)
+    unpack(folder / "restored.tar.xz", tmp_path)
+    place = ("--data-dir", str(tmp_path / "n1"), "--name", "n1", "--cluster-name", "new", "--replace", "-o", "json")
+    revision = json.loads(snapshot("restore", str(tmp_path / "backup.rkv"), *place))["revision"]
+    assert revision > json.loads((folder / "backup.json").read_text())["keys"]["revision"]
 
 
 def snapshot(*words: str) -> str:
