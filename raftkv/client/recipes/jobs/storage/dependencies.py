@@ -59,7 +59,7 @@ def retried(job: Job, known: Mapping[str, Job], who: str, *, is_held_back: bool 
     Raises JobState, or JobNotFound if a dependency that the job was still waiting for has been removed.
     """
     if is_held_back:
-        return job.cancelled(who, "it starts anew").retried(who)
+        return job.cancelled(who, "for a retry").retried(who)
     if job.cron:  # only its runs wait for dependencies, not the job itself
         return job.retried(who)
     job.retried(who)  # called only to raise JobState first, before any JobNotFound
