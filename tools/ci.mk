@@ -69,7 +69,7 @@ test-torch: torch network-tools ## PyTorch on a real cluster: store, torchrun, t
 	@$(MAKE) torch-files $(if $(findstring not,$(ONLY)),,torch-replicas)
 
 # The tests of eight replicas keep two cores busy, and would starve the others. So they run after them.
-TORCH_PYTEST := PYTHONPATH="$(CURDIR)/$(TORCH)" $(PYTEST) -rfEs -o faulthandler_timeout=1500
+TORCH_PYTEST := PYTHONPATH="$(CURDIR)/$(TORCH)" $(PYTEST) -rfEs
 OF_TORCH := pytorch$(if $(ONLY), and $(ONLY))
 torch-files:
 	$(TORCH_PYTEST) $(if $(findstring not,$(ONLY)),$(PROCESSES),$(PARALLEL)) --no-loadscope-reorder \

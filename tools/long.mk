@@ -1,20 +1,18 @@
 # Long and random runs, and tests that need other programs. `make release-check` runs them in turn.
 
-LONG_PYTEST := $(PYTEST) -o faulthandler_timeout=900
-
 ##@ Long
 
 test-long: ## long variations of what `test-all` runs, and every planted bug; an hour
 	@$(MAKE) test-long-units test-long-processes test-long-crowds test-merges test-expensive test-long-torch test-newest
 test-long-units: $(DEV)
-	$(LONG_PYTEST) $(PARALLEL) -m "(slow_units or simulations) and long"
+	$(PYTEST) $(PARALLEL) -m "(slow_units or simulations) and long"
 test-long-processes: $(DEV) network-tools
-	$(LONG_PYTEST) $(PARALLEL) -m "processes and long and not (patroni or crowd or merges or expensive)"
-	$(LONG_PYTEST) -n 2 --dist loadfile -m timed
+	$(PYTEST) $(PARALLEL) -m "processes and long and not (patroni or crowd or merges or expensive)"
+	$(PYTEST) -n 2 --dist loadfile -m timed
 # These run one at a time. Up to 600 clients in one process renew leases of two seconds, and that process needs a core of
 # its own. Celery's workers need both cores to get work done before they are killed.
 test-long-crowds: $(DEV) network-tools
-	$(LONG_PYTEST) -m "processes and long and crowd"
+	$(PYTEST) -m "processes and long and crowd"
 test-long-torch: network-tools
 	@$(MAKE) test-torch ONLY=long
 
@@ -40,17 +38,17 @@ differential-protocols: $(DEV) ## the same through gRPC and JSON, with watches a
 
 FLIPS ?= 1000
 test-damage: $(DEV) ## bits flip in the files of members under load (FLIPS=1000); an hour
-	FLIPS=$(FLIPS) $(LONG_PYTEST) -raP -n 2 -m long tests/integration/test_flipped_bits.py
+	FLIPS=$(FLIPS) $(PYTEST) -raP -n 2 -m long tests/integration/test_flipped_bits.py
 
 test-merges: $(DEV) ## the merge platform of examples/, while schedulers, machines and members fail; ten minutes
-	$(LONG_PYTEST) -m "processes and merges and long"
+	$(PYTEST) -m "processes and merges and long"
 
 SEED ?= 1
 test-expensive: $(DEV) ## the most expensive legal requests to members with 512 MiB (SEED=1); needs root; eight minutes
-	SEED=$(SEED) $(LONG_PYTEST) -raP -m "processes and expensive" tests/integration/test_expensive_requests.py
+	SEED=$(SEED) $(PYTEST) -raP -m "processes and expensive" tests/integration/test_expensive_requests.py
 
 test-week: $(DEV) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes
-	$(LONG_PYTEST) -raP -m long tests/integration/test_week.py
+	$(PYTEST) -raP -m long tests/integration/test_week.py
 
 TIMES ?= 20
 REPEATED := $(MAKE) test-processes  # `make -n` would run a recipe that names MAKE itself
@@ -62,7 +60,7 @@ steady: $(DEV) ## `test-processes` TIMES=20 times while every core is busy, unti
 test-integrations: $(DEV) ## Celery, filelock, OpenTelemetry and the orchestrators in their newest releases
 	$(PYTHON) -m venv $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e '.[dev]' flower
-	$(VENV)/integrations/bin/pytest -q -o faulthandler_timeout=1500 \
+	$(VENV)/integrations/bin/pytest -q \
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 	@$(MAKE) test-orchestrators
 
@@ -70,7 +68,7 @@ test-integrations: $(DEV) ## Celery, filelock, OpenTelemetry and the orchestrato
 test-orchestrators: $(DEV) ## the part of `test-integrations` for Airflow, Prefect and Dagster; fifteen minutes
 	for name in airflow prefect dagster; do $(PYTHON) -m venv $(VENV)/$$name && \
 		$(VENV)/$$name/bin/pip install $(PIP_OPTIONS) --upgrade --upgrade-strategy eager -e ".[$$name]" || exit; done
-	$(LONG_PYTEST) -m orchestrators
+	$(PYTEST) -m orchestrators
 
 test-etcd-clients: $(DEV) network-tools ## etcdctl and etcd's libraries (SERVERS_UNDER_TEST=raftkv,etcd); ten minutes
 	$(PYTEST) $(PARALLEL) -m "not patroni" tests/etcd_clients
@@ -93,8 +91,7 @@ test-upgrade: $(DEV) ## members and clients of the last release beside this vers
 
 PART ?=
 test-released: $(DEV) ## the last release's tests, examples and snippets on this version (PART="-k sweeps"); ten minutes
-	$(BIN)/python -m tests.released $(PARALLEL) -o faulthandler_timeout=900 \
-		-m "not (timed or crowd or merges and long)" $(PART)
+	$(BIN)/python -m tests.released $(PARALLEL) -m "not (timed or crowd or merges and long)" $(PART)
 
 test-lowest: $(DEV) ## unit tests and adapters with the lowest versions that pyproject.toml allows; ten minutes
 	$(PYTHON) -m venv --clear $(VENV)/lowest
@@ -106,11 +103,11 @@ test-lowest: $(DEV) ## unit tests and adapters with the lowest versions that pyp
 		tests/integration/test_celery*.py $(addprefix tests/contract/processes/test_,filelock.py opentelemetry.py)
 
 test-installs: $(DEV) ## the last commit from a wheel, an archive and a git URL, with each extra alone; twenty minutes
-	$(PYTEST) -o faulthandler_timeout=1500 -m installs
+	$(PYTEST) -m installs
 
 test-compose: $(DEV) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
-	$(LONG_PYTEST) -m e2e
+	$(PYTEST) -m e2e
 
 test-runbooks: $(DEV) network-tools ## the runbooks for systemd, compose and Kubernetes, word for word; twenty minutes
 	@tools/install_packages.sh systemd
-	$(LONG_PYTEST) -m "systemd or e2e" -k "systemd or runbooks"
+	$(PYTEST) -m "systemd or e2e" -k "systemd or runbooks"
