@@ -8,10 +8,9 @@ import os
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 
-from tests.released.judgement import DIFFERENCES, PREFIX, problems, read_outcomes
+from tests.released.judgement import PREFIX, problems, read_differences, read_outcomes
 from tests.released.tree import NoRelease, build_tree
 from tests.upgrade.old_version import LAST_RELEASE, REPOSITORY
 
@@ -25,7 +24,7 @@ def all_tests(tree, environment):
 
 
 def main(arguments):
-    differences = tomllib.loads((REPOSITORY / DIFFERENCES).read_text())
+    differences = read_differences(REPOSITORY)
     if not any(word.startswith(PREFIX.rstrip("/")) for word in arguments):
         arguments = [*arguments, PREFIX]
     with tempfile.TemporaryDirectory(prefix="raftkv-released-") as name:

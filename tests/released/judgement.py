@@ -1,10 +1,26 @@
 """Decides whether a run of the last release's tests is red. As a plugin of pytest, it records their outcomes."""
 
 import json
+import tomllib
+
+import pytest
 
 PREFIX = "tests/contract/"
 DIFFERENCES = "tests/released/differences.toml"
 OUTCOMES = "outcomes.json"
+
+
+def read_differences(folder):
+    return tomllib.loads((folder / DIFFERENCES).read_text())
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_teststatus(report, config):
+    """A listed difference is not printed as a failure, so that the output shows only the failures that matter."""
+    test = {report.nodeid.removeprefix(PREFIX)}
+    if report.failed and any(named_by(entry, test) for entry in read_differences(config.invocation_params.dir)):
+        return "differed", "d", "DIFFERED"
+    return None
 
 
 def pytest_terminal_summary(terminalreporter, config):
@@ -14,7 +30,8 @@ def pytest_terminal_summary(terminalreporter, config):
         return [report.nodeid.removeprefix(PREFIX) for kind in kinds for report in terminalreporter.getreports(kind)]
 
     if not hasattr(config, "workerinput"):
-        (config.invocation_params.dir / OUTCOMES).write_text(json.dumps([tests("passed"), tests("failed", "error")]))
+        outcomes = [tests("passed"), tests("failed", "error", "differed")]
+        (config.invocation_params.dir / OUTCOMES).write_text(json.dumps(outcomes))
 
 
 def read_outcomes(folder):

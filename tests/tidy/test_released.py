@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.released import tree
-from tests.released.judgement import problems, read_outcomes
+from tests.released.judgement import DIFFERENCES, problems, read_outcomes
 from tests.upgrade import old_version
 
 TESTS = {"a.py::test_a", "a.py::test_ab", "b.py::test_b[1]", "b.py::test_b[2]"}
@@ -64,6 +64,7 @@ def broken_end():
     raise OSError
 def test_passes(): pass
 def test_fails(): assert False
+def test_differs(): assert False
 def test_skips(): pytest.skip()
 def test_fails_at_its_end(broken_end): pass
 """
@@ -72,12 +73,15 @@ def test_fails_at_its_end(broken_end): pass
 @pytest.mark.slow
 def test_outcomes_are_recorded(project, tmp_path):
     (tmp_path / "test_a.py").write_text(PHASES)
+    (tmp_path / DIFFERENCES).parent.mkdir(parents=True)
+    (tmp_path / DIFFERENCES).write_text('"test_a.py::test_differs" = "It was wrong."')
     environment = {"PYTHONPATH": str(project)}
     words = [sys.executable, "-m", "pytest", "-n1", "-p", "tests.released.judgement"]
-    subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, timeout=120)
+    run = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
+    assert "FAILED test_a.py::test_fails" in run.stdout and "test_differs" not in run.stdout
     assert read_outcomes(tmp_path) == (
         {"test_a.py::test_passes"},
-        {"test_a.py::test_fails", "test_a.py::test_fails_at_its_end"},
+        {"test_a.py::test_fails", "test_a.py::test_fails_at_its_end", "test_a.py::test_differs"},
     )
 
 
