@@ -45,7 +45,7 @@ MARKER_OF_FOLDER = {
 }
 
 # These files have few tests and take long. xdist would start them last, and its other workers would then be idle.
-FIRST_FILES = ("test_recipes_faults.py", "test_short_mix.py", "test_chaos.py", "test_celery.py")
+FIRST_FILES = ("test_chaos.py", "test_celery.py")
 
 # One more than there are cores on a small machine: some tests wait more than they compute.
 QUICK_WORKERS = 3

@@ -14,11 +14,12 @@ check: lint test ## before a commit
 test-rest: ## `test-all` without `test`
 	@$(MAKE) --jobs setup check-style test-packages newest torch promtool
 	@$(MAKE) --jobs test-in-foreground test-in-background
-	@$(MAKE) compiled-main-job
+	@$(MAKE) test-crowds compiled-main-job
 
 test-in-foreground:
 	@$(MAKE) --jobs --output-sync test-slow-units test-interpreter
-	@$(MAKE) --jobs --output-sync test-processes test-released-part
+	@$(MAKE) test-released-part
+	@$(MAKE) test-processes
 test-in-background:
 	@nice -15 $(MAKE) --jobs=2 --output-sync test-simulator compiled-units check-types docs
 
@@ -36,8 +37,11 @@ test-simulator: $(DEV) ## the simulator's fixed seeds, slow properties, and rand
 	$(PYTEST) -m "simulations and not long"
 
 test-processes: $(DEV) test-packages promtool ## real members under faults, earlier releases, and PyTorch
-	$(PYTEST) $(PROCESSES) --no-loadscope-reorder -m "processes and not long"
+	$(PYTEST) $(PROCESSES) --no-loadscope-reorder -m "processes and not long and not crowd"
 	@$(MAKE) --jobs --output-sync test-old-data test-short-torch
+# Dozens of clients in one process renew leases of two seconds, so nothing runs beside these.
+test-crowds: $(DEV) network-tools ## all recipes at once on real members under faults
+	$(PYTEST) -m "processes and crowd and not long"
 test-old-data:
 	$(PYTEST) -m old_data
 test-short-torch:
@@ -62,7 +66,7 @@ test-other:
 RELEASED_PART := $(addprefix tests/contract/,cli client recipes) --ignore tests/contract/recipes/test_testing.py \
 	$(patsubst %,tests/contract/processes/test_%.py,first_pages job_command job_work lock_command)
 test-released-part: $(DEV) ## the part of `test-released` that CI runs
-	$(BIN)/python -m tests.released -n 2 --dist loadfile -m "not slow and not long" $(RELEASED_PART)
+	$(BIN)/python -m tests.released $(PARALLEL) -m "not slow and not long" $(RELEASED_PART)
 
 ONLY ?=
 test-torch: torch network-tools ## PyTorch on a real cluster: store, torchrun, torchft

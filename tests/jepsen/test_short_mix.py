@@ -22,14 +22,15 @@ def told(result: Result) -> str:
     return "\n".join([result.line(), f"seed {result.options.seed}, {result.options.out}", *faults])
 
 
+@pytest.mark.crowd
 @pytest.mark.parametrize(
     ("machines", "nemesis", "time_s"),
     [
         # Proxies share this process and its interpreter lock with the clients. On a busy machine heartbeats come too
         # late.
         (NAMESPACES, "kill,pause,partition", 10.0),
-        pytest.param(PROXIES, "kill,pause,partition", 10.0, marks=[pytest.mark.long, pytest.mark.crowd]),
-        pytest.param(NAMESPACES, "all", 40.0, marks=[pytest.mark.long, pytest.mark.crowd]),
+        pytest.param(PROXIES, "kill,pause,partition", 10.0, marks=pytest.mark.long),
+        pytest.param(NAMESPACES, "all", 40.0, marks=pytest.mark.long),
     ],
 )
 def test_a_mix_of_faults_breaks_no_promise(tmp_path, machines, nemesis, time_s):
