@@ -189,6 +189,17 @@ def test_the_most_expensive_requests(members, send, operations_max):
                 call_all(connection, data.puts(), burst=8)
 
 
+def test_a_transaction_that_would_copy_more_than_the_memory(members):
+    keys = [b"kept/%d" % number for number in range(MEMORY_BYTES // len(VALUE))]
+    rewrites = [[PUT, 0, key, b"", 0, commands.IGNORE_VALUE] for key in keys]
+    parts = [[TXN, 0, [], rewrites[start : start + 32], []] for start in range(0, len(keys), 32)]
+    with members.leader().connect(timeout_s=TIMEOUT_S) as connection:
+        call_all(connection, ([PUT, 0, key, VALUE, 0, 0] for key in keys), burst=8)
+        (request_id,) = connection.send([TXN, 0, [], parts, []])
+        assert connection.answer(request_id)[1] == "request_too_large"
+        call_all(connection, parts[:4], burst=1)
+
+
 # Pools.
 
 

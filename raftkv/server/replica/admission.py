@@ -1,16 +1,21 @@
-"""Limits on a member's requests in progress, and on RESERVED writes (those that may exceed the storage quota).
+"""Limits on a member's requests in progress, on the cost of a write, and on RESERVED writes (over the storage quota).
 
 The counts include the requests that have just arrived, so a limit is never exceeded. A batch of requests is refused
 whole. A client whose batch alone exceeds the limit still succeeds, because it retries each request after a different
 delay, and so in smaller batches.
 """
 
-from typing import Final
+from typing import Final, Sequence
 
 from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, Overloaded
+from raftkv.server.replica.large_appends import refusals_of_appends
+from raftkv.server.replica.large_rewrites import refusals_of_rewrites
+from raftkv.server.replica.repeated_scans import refusals_of_scans
 from raftkv.server.replica.write_queue import WriteQueue
+from raftkv.server.store.store import Store
 from raftkv.server.store.tally import is_over_share, share_text
+from raftkv.wire.commands import APPEND, GUARDED, RESERVED, TXN, Answer, Command
 
 RESERVE_PERCENT: Final = 10
 """Headroom for writes that must succeed even at the quota (RESERVED), such as a job's result or a lock's key.
@@ -61,6 +66,20 @@ def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
         f"the store has {used_bytes} bytes, and the quota with its reserve is {bytes_max}: delete keys "
         "or raise quota_bytes; `raftkv doctor --usage` shows what uses the space"
     )
+
+
+def refusals_by_cost(store: Store, commands: Sequence[Command], operations: set[int]) -> dict[int, Answer]:
+    """The failures of those valid writes that the stored data makes too expensive, by their position in `commands`.
+
+    `operations` has the operation of each command. The store must be readable.
+    """
+    refusals: dict[int, Answer] = {}
+    if not operations.isdisjoint((TXN, GUARDED, RESERVED)):
+        refusals |= refusals_of_rewrites(store, commands)
+        refusals |= refusals_of_scans(store, commands)
+    if not operations.isdisjoint((APPEND, GUARDED)):
+        refusals |= refusals_of_appends(store, commands)
+    return refusals
 
 
 def _overloaded(name: str, limit: int) -> Overloaded:

@@ -14,7 +14,6 @@ from raftkv.server.store.mvcc.records import value_of
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import APPEND, GUARDED, Answer, Command, failure
 
-MAY_APPEND: Final = frozenset({APPEND, GUARDED})
 READ_BYTES_MAX: Final = 4 * MIB  # The check blocks the event loop, so it skips the rest of a batch after this much.
 
 

@@ -33,7 +33,6 @@ from raftkv.wire.commands import (
     failure,
 )
 
-MAY_SCAN: Final = frozenset({TXN, GUARDED, RESERVED})
 FREE_SCANS: Final = 8  # A key that at most this many scans cover does not count.
 KEY_READS_MAX: Final = 300_000  # Each other key counts once for each scan that covers it.
 # The check blocks the event loop, so it lists only about this many keys for one batch of writes. That is twice what one

@@ -30,17 +30,21 @@ from raftkv.errors import (
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
-from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_user, refusal_of_writes
+from raftkv.server.replica.admission import (
+    refusal_of_reads,
+    refusal_of_reserved,
+    refusal_of_user,
+    refusal_of_writes,
+    refusals_by_cost,
+)
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
-from raftkv.server.replica.large_appends import MAY_APPEND, refusals_of_appends
 from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.lessor import Lessor
 from raftkv.server.replica.no_store import NoStore, StoreCheck
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
-from raftkv.server.replica.repeated_scans import MAY_SCAN, refusals_of_scans
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
 from raftkv.server.replica.shares import COUNTED, Shares
 from raftkv.server.replica.space import SPACE, SpaceControl
@@ -344,12 +348,8 @@ class Service:
             group.refuse(refusal)
             return
         operations = set(map(_operation_of, group.commands))
-        refused: dict[int, Answer] = {}
-        if self._state_machine.refusal is None:  # These checks read the store.
-            if not MAY_SCAN.isdisjoint(operations):
-                refused |= refusals_of_scans(store, group.commands)
-            if not MAY_APPEND.isdisjoint(operations):
-                refused |= refusals_of_appends(store, group.commands)
+        is_readable = self._state_machine.refusal is None
+        refused = refusals_by_cost(store, group.commands, operations) if is_readable else {}
         is_unlimited = group.caller.user is None and not refused and COUNTED.isdisjoint(operations)
         admitted = group if is_unlimited else self._shares.admit(store, group, refused)
         if admitted is not None:

@@ -1,0 +1,64 @@
+"""The leader refuses a transaction whose puts with IGNORE_VALUE would store too many bytes again.
+
+Such a put is a few bytes in the request, but copies the key's whole value. A transaction is applied in memory as a
+whole, so a small one could exhaust the memory of every member, and again at each restart. All versions must apply an
+entry alike, so the limit is checked before proposing. Both branches count, because either may run.
+"""
+
+from typing import Iterator, Sequence
+
+from raftkv.common.limits import show_size
+from raftkv.errors import Overloaded, RaftKVError, RequestTooLarge
+from raftkv.server.store.answer_size import answer_bytes_max
+from raftkv.server.store.mvcc.records import value_of
+from raftkv.server.store.store import Store
+from raftkv.wire.commands import GUARDED, IGNORE_VALUE, PUT, RESERVED, TXN, Answer, Command, failure
+
+
+def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
+    """The failures of those valid writes that copy too much, by their position in `commands`."""
+    settings = store.cluster.settings
+    bytes_max = answer_bytes_max(settings)
+    refusals: dict[int, Answer] = {}
+    read_bytes = 0
+    for position, command in enumerate(commands):
+        txn = command[-1] if command[0] in (GUARDED, RESERVED) else command
+        keys = set(_rewritten_keys(txn)) if txn[0] == TXN else set()
+        if len(keys) * settings.value_bytes_max <= bytes_max:
+            continue
+        try:
+            # The check blocks the event loop, so it reads about as much for a batch as for one transaction.
+            if read_bytes > bytes_max:
+                raise Overloaded("too many large transactions with ignore_value have arrived at once: try again later")
+            size_bytes = _value_bytes(store, keys, bytes_max)
+            read_bytes += size_bytes
+            if size_bytes > bytes_max:
+                raise RequestTooLarge(
+                    f"the puts with ignore_value would store more than {show_size(bytes_max)} of values again: "
+                    "split the transaction"
+                )
+        except RaftKVError as error:
+            refusals[position] = failure(error)
+    return refusals
+
+
+def _rewritten_keys(txn: Command) -> Iterator[bytes]:
+    _, _, _, on_success, on_failure = txn
+    for operation in on_success + on_failure:
+        if operation[0] == TXN:
+            yield from _rewritten_keys(operation)
+        elif operation[0] == PUT:
+            _, _, key, _, _, flags = operation
+            if flags & IGNORE_VALUE:
+                yield key
+
+
+def _value_bytes(store: Store, keys: set[bytes], bytes_max: int) -> int:
+    """The size of the keys' current values. Counting stops above `bytes_max`."""
+    total = 0
+    for key in sorted(keys):
+        record = store.quota_use.record_of(key)
+        total += 0 if record is None else len(value_of(record))
+        if total > bytes_max:
+            break
+    return total
