@@ -47,6 +47,10 @@ PIECE_KEYS_READ: Final = 96
 # These two limits bound that search to tens of milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
 LATER_BYTES_MAX: Final = 32 * 1024 * 1024
+# A piece is hashed in one step of the event loop. Its scans also read keys that do not count towards PIECE_BYTES: those
+# that were created after the revision, and those whose deletion is not committed yet. These two limits bound that work.
+PIECE_SCANS_MAX: Final = LATER_EVENTS_MAX // PIECE_KEYS_READ
+SKIPPED_BYTES_MAX: Final = 2 * 1024 * 1024
 # A `place` says where `hash_piece` starts. It is one of these two bytes, followed by a key or by the position of an
 # event.
 _KEYS, _EVENTS = b"k", b"e"
@@ -138,8 +142,16 @@ def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes
     deleted = _deleted_after(mvcc, revision)
     budget, records = ReplyBudget(0, PIECE_BYTES), list[bytes]()
     following: bytes | None = start
+    scans = skipped_bytes = 0
     while following is not None and not budget.more:
+        # The piece cannot end early, because all members must end it at the same key. A retry at a newer revision
+        # succeeds once the deletions are committed.
+        if scans >= PIECE_SCANS_MAX or skipped_bytes >= SKIPPED_BYTES_MAX:
+            raise Overloaded(f"too much was deleted or written around revision {revision}")
+        before_bytes = mvcc.bytes_scanned
         found, following = mvcc.scan(following, None, revision, PIECE_KEYS_READ, deleted)
+        scans += 1
+        skipped_bytes += max(0, mvcc.bytes_scanned - before_bytes - sum(map(len, found)))
         records += budget.take(found)
     checksum = crc32(b"".join(_pack_key_value(key_value(record)) for record in records))
     return checksum, _KEYS + key_of(records[-1]) + b"\0" if budget.more else FIRST_EVENTS

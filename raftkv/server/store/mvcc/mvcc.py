@@ -47,6 +47,7 @@ _NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
 
 assert (PUT_EVENT, DELETE_EVENT) == (0, 1), "the sum of kinds is the number of deletes"
 _kind_of: Final = itemgetter(POSITION_BYTES)
+_record_of: Final = itemgetter(1)
 _pack_header: Final = HEADER.pack
 _unpack_generation: Final = GENERATION.unpack_from
 
@@ -91,6 +92,7 @@ class Mvcc:
         "_deleted_revision",
         "_step_ends_at",
         "active",
+        "bytes_scanned",
         "compact_revision",
         "events",
         "frozen",
@@ -129,6 +131,8 @@ class Mvcc:
         self.keys_scanned = 0  # The keys that range reads have scanned so far. It approximates the time they took.
         self.work = 0  # All other work of commands so far, in the same unit (steps.py).
         self._step_ends_at = WORK_PER_STEP
+        # The size of the committed records that scans have moved past so far, whether they returned them or not.
+        self.bytes_scanned = 0
         # The events of the log entry that is being applied. They are added to the store's digest, the running checksum
         # that shows whether members have diverged.
         self.events: list[bytes] = []
@@ -358,13 +362,16 @@ class Mvcc:
             history_bytes = 0  # The window's limit on bytes does not cover the versions that are read from history.
             for key in keys:
                 if history_bytes >= _SLICE_BYTES_MAX:
-                    return records, key
+                    cut = key
+                    break
                 record = newest[key]
                 if record is None or revision_of(record) > revision:
                     record = self._superseded(key, revision)
                     history_bytes += 0 if record is None else len(record)
                 if record is not None:
                     records.append(record)
+        passed = window.items if cut is None else window.items[: bisect_left(window.items, (cut, b""))]
+        self.bytes_scanned += sum(map(len, map(_record_of, passed)))
         return records, window.resume if cut is None else cut
 
     def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:

@@ -8,7 +8,7 @@ import pytest
 from raftkv.errors import Compacted, FutureRevision, Overloaded
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.mvcc.hashing import ContentHash
-from raftkv.wire.commands import COMPACT, LEASE_GRANT
+from raftkv.wire.commands import COMPACT, LEASE_GRANT, LEASE_REVOKE
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put
 
 
@@ -126,3 +126,49 @@ def test_a_piece_is_refused_if_too_much_was_deleted_since(monkeypatch: pytest.Mo
     driver.commit()
     with pytest.raises(Overloaded):
         driver.store.hash_piece(revision, b"")
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(40, 600_000), (5_000, 0)], ids=["large", "many"])
+@pytest.mark.parametrize("hidden", ["deleted", "deleted before another write", "created later"])
+def test_a_piece_reads_few_keys_that_it_does_not_hash(
+    monkeypatch: pytest.MonkeyPatch, hidden: str, count: int, value_bytes: int
+) -> None:
+    """The keyspace keeps the keys of a revoked lease until the next commit, and a piece is hashed without a pause."""
+    monkeypatch.setattr("raftkv.server.store.mvcc.hashing.PIECE_SCANS_MAX", 10)
+    keyspace, read = MemoryKeyspace(), []
+    driver, window = Driver(keyspace), keyspace.window
+    driver.apply([LEASE_GRANT, 0, 9, 60_000], put(b"z"))
+    revision = driver.store.revision
+    expected = driver.store.hash_piece(revision, b"")
+    driver.apply(*(put(b"k%04d" % number, bytes(value_bytes), lease=9) for number in range(count)))
+    driver.commit()
+    if hidden != "created later":
+        revision = driver.apply([LEASE_REVOKE, 0, 9])[0][1]
+    if hidden == "deleted before another write":
+        driver.apply(put(b"a"), delete(b"a"))
+
+    def counting_window(*arguments):
+        found = window(*arguments)
+        read.extend(found.items)
+        return found
+
+    monkeypatch.setattr(keyspace, "window", counting_window)
+    with pytest.raises(Overloaded):
+        driver.store.hash_piece(revision, b"")
+    assert 0 < len(read) <= count // 5
+    if hidden == "created later":
+        assert driver.store.hash_piece(driver.store.revision, b"") != expected
+    else:
+        driver.commit()
+        assert driver.store.hash_piece(driver.store.revision, b"") == expected
+
+
+def test_large_values_do_not_keep_a_piece_from_being_hashed() -> None:
+    """Each scan over the short-lived keys reads the first large value again, but does not skip it."""
+    driver = Driver(MemoryKeyspace())
+    driver.apply(*(put(b"large%d" % number, bytes(1024 * 1024)) for number in range(5)))
+    driver.commit()
+    driver.apply(*(put(b"k%04d" % number) for number in range(1_000)), delete(b"k", b"l"))
+    found = pieces(driver, driver.store.revision)
+    driver.commit()
+    assert found == pieces(driver, driver.store.revision)
