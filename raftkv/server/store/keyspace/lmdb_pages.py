@@ -157,11 +157,13 @@ def _compare(old: Tree, new: Tree, read: ReadPage, gone: set[int], added: set[in
 
 def read_between(
     tree: Tree, start: bytes, end: bytes | None, read: ReadPage, *, beside: int = 1, values: bool = True
-) -> None:
-    """Read the pages that LMDB needs for the keys from `start` to `end` (None: all that follow).
+) -> list[int]:
+    """Read the branch and leaf pages that LMDB needs for the keys from `start` to `end` (None: all that follow).
+
+    Returns the numbers of the overflow pages of their large values, which the caller can read in bulk.
 
     `beside`: the number of neighbouring nodes to include on each side, because a cursor may have visited them.
-    `values`: whether to read the overflow pages of large values, too.
+    `values`: whether to list the overflow pages.
     """
     level = [tree.root] if tree.depth else []
     for height in range(tree.depth, 0, -1):
@@ -176,8 +178,7 @@ def read_between(
             elif values and tree.large:
                 below += _large_values(page, offsets[first:last])
         level = below
-    for number in level:
-        read(number)
+    return level
 
 
 def find_small_value(tree: Tree, key: bytes, read: ReadPage) -> bytes | None:

@@ -27,7 +27,7 @@ import time
 from array import array
 from functools import partial
 from threading import Lock
-from typing import Callable, Final, Iterator, TypeAlias
+from typing import Callable, Final, Iterator, Sequence, TypeAlias
 
 from raftkv.errors import Corruption
 from raftkv.server.store.keyspace.lmdb_pages import (
@@ -53,6 +53,9 @@ log = logging.getLogger("raftkv.storage")
 SUMS_SUFFIX: Final = "-sums"
 PAGES_PER_STEP: Final = 256
 PAGES_PER_PIECE: Final = 64  # Checksums are computed in batches of this many pages, which take 0.1 ms each.
+# A commit reads this many consecutive replaced pages with a system call. For fewer, it uses the memory map, because it
+# has to wait for the GIL after each call.
+_RUN_PAGES_MIN: Final = 16
 
 _MAGIC: Final = b"\xf1Sum"
 # The header of a frame (one commit's record in the checksum file): magic, checksum, the counts of replaced and of new
@@ -181,17 +184,23 @@ class PageSums:
         `trees` must be the B-trees of the last commit or of the one before it.
         """
 
-        def read(number: int) -> bytes:
-            data = self._read(number, 1)
+        def verify(number: int, data: bytes | memoryview) -> None:
             # A commit may replace the page at any moment. The commit fills `_replaced` before it clears the entry in
             # `_sums`, so reading `_sums` first always finds the checksum. LMDB does not reuse the page while it is
             # being read.
             if (crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
+
+        def read(number: int) -> bytes:
+            data = self._read(number, 1)
+            verify(number, data)
             return data
 
         read_between(trees[b"\0main"], name, name, read, beside=0)
-        read_between(trees[name], start, end, read, beside=beside, values=values)
+        # Large values are read in runs, because each system call may wait for the disk, and then for the GIL.
+        for run in _runs(read_between(trees[name], start, end, read, beside=beside, values=values)):
+            for number, page in zip(run, self._read_run(run), strict=True):
+                verify(number, page)
 
     def damage(self, page: int) -> Corruption:
         """The error for a damaged page."""
@@ -368,7 +377,7 @@ class PageSums:
             trees = self._find_trees(metas)
             gone, added = changed_pages(self.trees, trees, self._page)
             replaced, numbers = array(_NUMBERS, sorted(gone)), array(_NUMBERS, sorted(added))
-            checksums = self._compute(replaced)
+            checksums = self._compute(replaced, may_be_on_disk=True)
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
@@ -382,16 +391,30 @@ class PageSums:
             if self._saved_path is not None:
                 self._save(self._saved_path, replaced, numbers, sums)
 
-    def _compute(self, numbers: "array[int]") -> "array[int]":
+    def _compute(self, numbers: "array[int]", *, may_be_on_disk: bool = False) -> "array[int]":
         """The checksums of some pages. They are computed in batches, so that the event loop gets the GIL in between."""
         size, view, sums = self._page_bytes, self._view, array(_NUMBERS)
         if numbers and (numbers[-1] + 1) * size > len(view):
             raise IndexError(f"page {numbers[-1]} is behind the end of the file")
         for start in range(0, len(numbers), PAGES_PER_PIECE):
-            pages = [view[number * size : (number + 1) * size] for number in numbers[start : start + PAGES_PER_PIECE]]
+            piece = numbers[start : start + PAGES_PER_PIECE]
+            if may_be_on_disk:
+                self._load_runs(piece)
+            pages = [view[number * size : (number + 1) * size] for number in piece]
             sums.extend([checksum or 1 for checksum in map(crc32, pages)])
             time.sleep(0)
         return sums
+
+    def _load_runs(self, numbers: Sequence[int]) -> None:
+        """Load the long runs among these pages into the page cache, without holding the GIL.
+
+        LMDB frees a large value without reading it. Through the memory map, each of its pages would be a separate read
+        from disk, during which this thread holds the GIL and so blocks the event loop.
+        """
+        for run in _runs(numbers):
+            if len(run) >= _RUN_PAGES_MIN:
+                with contextlib.suppress(OSError):  # The memory map then reads these pages itself.
+                    self._read(run.start, len(run))
 
     def _apply(self, gone: "array[int]", added: "array[int]", sums: "array[int]") -> None:
         table = self._sums
@@ -458,6 +481,10 @@ class PageSums:
     def _read(self, first: int, count: int) -> bytes:
         return os.pread(self.file, count * self._page_bytes, first * self._page_bytes)
 
+    def _read_run(self, run: range) -> list[memoryview]:
+        data, size = memoryview(self._read(run.start, len(run))), self._page_bytes
+        return [data[start : start + size] for start in range(0, len(run) * size, size)]
+
     def _page(self, number: int) -> memoryview:
         """A page, read through the memory map as LMDB does. Raises IndexError if it is past the end of the file."""
         start = number * self._page_bytes
@@ -481,6 +508,15 @@ class PageSums:
             with contextlib.suppress(BufferError):
                 self._map.close()
             self._map = None
+
+
+def _runs(numbers: Sequence[int]) -> Iterator[range]:
+    """Split page numbers into runs of consecutive pages, each of at most PAGES_PER_STEP."""
+    start = 0
+    for end in range(1, len(numbers) + 1):
+        if end == len(numbers) or numbers[end] != numbers[end - 1] + 1 or end - start == PAGES_PER_STEP:
+            yield range(numbers[start], numbers[end - 1] + 1)
+            start = end
 
 
 def _transaction(meta_page: bytes) -> int:

@@ -414,3 +414,44 @@ def test_damage_that_a_commit_has_copied_does_not_outlive_the_repair(tmp_path, t
         assert [keyspace.get(table, key) for key in (b"changed", b"unchanged")] == [value, b"this is right"]
         keyspace.commit([TableChange(table, [(b"changed", b"newer")])])
         keyspace.close()
+
+
+LARGE_VALUE = random.Random(1).randbytes(1536 * 1024)
+
+
+@pytest.fixture
+def with_large_value(tmp_path):
+    keyspace = LmdbKeyspace.open(str(tmp_path / "store.lmdb"), LIMITS)
+    keyspace.commit([TableChange(HEAD, [(b"large", LARGE_VALUE)])])
+    keyspace.renew()
+    os.utime(keyspace.path, ns=(0, 0))  # This looks like a write of another program, so reads verify their pages.
+    keyspace.may_be_changed = True
+    yield keyspace
+    keyspace.close()
+
+
+USES_OF_A_LARGE_VALUE = pytest.mark.parametrize(
+    "use",
+    [lambda one: one.get(HEAD, b"large"), lambda one: one.commit([TableChange(HEAD, deletes=[b"large"])])],
+    ids=["read", "delete"],
+)
+
+
+@USES_OF_A_LARGE_VALUE
+def test_a_large_value_is_verified_with_few_system_calls(with_large_value, monkeypatch, use):
+    """Each call waits for the GIL afterwards, and a page fault in the memory map would hold the GIL."""
+    sizes, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda file, size, offset: sizes.append(size) or pread(file, size, offset))
+    use(with_large_value)
+    assert len(sizes) <= 16
+    assert sum(sizes) >= 0.9 * len(LARGE_VALUE)
+
+
+@USES_OF_A_LARGE_VALUE
+@pytest.mark.parametrize("page", [0, 255, 256, 384])
+def test_damage_is_found_in_each_part_of_a_large_value(with_large_value, use, page):
+    with open(with_large_value.path, "rb") as file:
+        start = file.read().index(LARGE_VALUE)
+    flip(with_large_value.path, start + min(page * 4096, len(LARGE_VALUE) - 1))
+    with pytest.raises(Corruption):
+        use(with_large_value)
