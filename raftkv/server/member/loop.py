@@ -339,6 +339,9 @@ class ReplicaLoop:
         late = now - self._next_tick_at
         self._counters.loop_stall.observe(late)
         if late > 2 * self._tick_seconds:
+            self._raft.on_ticks_missed(int(late / self._tick_seconds))
+            if self._raft.has_effects:
+                self._wake()
             # After a stall, read the sockets before the tick: they may hold heartbeats that prevent an election.
             self._next_tick_at = now
             self._loop.call_soon(self._loop.call_soon, self._tick)

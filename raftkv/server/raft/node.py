@@ -93,6 +93,15 @@ class Raft(State):
             reads.tick_follower(self)
             election.tick(self)
 
+    def on_ticks_missed(self, count: int) -> None:
+        """The caller was too busy for `count` ticks. They count towards a leader's next heartbeat, and no timeout.
+
+        The followers' election timers kept running. So a leader that counted only the ticks it gets would lose its
+        leadership in a series of stalls that are each far shorter than an election timeout.
+        """
+        if self.is_leader:
+            _advance_heartbeat(self, count)
+
     def propose(self, kind: int, data: bytes) -> tuple[Index, Term]:
         """Append an entry and return its index and term.
 
@@ -337,7 +346,11 @@ def _tick_leader(state: State) -> None:
         replication.leave_joint(state)
     snapshot.tick(state)
     replication.tick(state)
-    state.heartbeat_elapsed += 1
+    _advance_heartbeat(state, 1)
+
+
+def _advance_heartbeat(state: State, ticks: int) -> None:
+    state.heartbeat_elapsed += ticks
     if state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         state.heartbeat_elapsed = 0
         reads.start_round(state, list(state.progress), state.digest_agreed)
