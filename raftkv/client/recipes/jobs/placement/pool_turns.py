@@ -185,7 +185,11 @@ class PoolTurns(Turns):
             self._is_settled = False
             return placement
         demand = demand_of(kind, self._pool)
-        self._held[self._tenant_of(kind)].update(demand)
+        # A reservation counts in the share, or the later jobs of its tenant could use up the share that it waits for.
+        # A job that keeps its turn waits for no share. Counting it would put the later jobs of this queue behind the
+        # tenant's younger jobs in other queues, whose placers do not count it.
+        if placement.fits_now or not is_kept(offer.turn):
+            self._held[self._tenant_of(kind)].update(demand)
         if placement.fits_now:
             self._asking[line] += offer.awaits_grant
             if self._asking[line] >= (1 if kind.owner in self._answers.delayed else ASKING_MAX):

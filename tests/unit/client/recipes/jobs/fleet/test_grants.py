@@ -313,6 +313,38 @@ def test_shares_hold_on_one_model_while_another_is_idle(monkeypatch, queues):
     live(monkeypatch, scenario)
 
 
+@pytest.mark.parametrize("blocker", [{"gpu": 2}, {"gpu": 1, "cpu": 16}], ids=["idle GPUs", "no CPUs"])
+def test_a_job_that_keeps_its_turn_does_not_put_its_queue_behind_another_one(monkeypatch, blocker):
+    async def scenario(site):
+        await pool_of(site, {"gpu": 8}, share=True)
+        await with_machines(site, "a", resources=A100, pool="p", queues=("q", "other"))
+        await with_machines(site, "t", resources=T4, pool="p", queues=("q", "other"))
+        await site.jobs.submit_all([job("long", model="t4", **blocker), job("short", 5, gpu=4, model="a100")])
+        await site.until(lambda: len(site.running) == 2)
+        await site.jobs.submit_all([job("keeper", gpu=3, cpu=1, model="t4"), job("older", gpu=4, model="a100")])
+        await asyncio.sleep(1)
+        assert (await site.jobs.explain("older")).startswith("It is the next one on a,")
+        await site.kv.jobs("other").submit_all([job("younger", gpu=4, model="a100")])
+        await site.until(lambda: len(site.runs) == 3, 10)
+        assert site.runs[2].id == "older"
+
+    live(monkeypatch, scenario)
+
+
+@in_virtual_time
+async def test_a_large_job_starts_although_the_small_jobs_behind_it_could_use_up_its_share(site):
+    await pool_of(site, {"gpu": 8}, share=True)
+    await with_machines(site, "a", resources=A100, pool="p")
+    # No two jobs finish together, which would give the large job its turn by chance.
+    await site.jobs.submit_all([job(str(n), 8 if n else 4, gpu=2, model="a100", tenant="vision") for n in range(30)])
+    await site.until(lambda: len(site.running) == 2)
+    await with_machines(site, "t", resources=T4, pool="p")
+    await site.jobs.submit_all([job(f"o{n}", s, gpu=2, tenant="speech") for n, s in enumerate([6, 10] + [8] * 28)])
+    await site.until(lambda: len(site.running) == 4)
+    await site.jobs.submit_all([job("large", gpu=4, model="t4", tenant="vision", priority=100)])
+    await site.until(lambda: "large" in site.places(), 25)
+
+
 @pytest.mark.parametrize("share", [False, True])
 def test_a_job_that_waits_for_the_pool_keeps_its_room_from_later_jobs(monkeypatch, share):
     async def scenario(site):
