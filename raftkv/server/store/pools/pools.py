@@ -45,7 +45,9 @@ class Pools:
         # The ids of requests whose key was overwritten without its lease. The scheduler ends these requests, because
         # the expiry of the lease would no longer end them.
         self.overwritten: set[str] = set()
-        self._changed: set[bytes] = set()
+        # The packed records for the next commit, or None for a deleted one. Packing thousands of them only when the
+        # commit starts would block the event loop for longer than an election timeout.
+        self._changed: dict[bytes, bytes | None] = {}
         self._effects: list[bytes] = []
 
     def set_pool(self, name: str, pool: Pool | None) -> Steps[None]:
@@ -55,20 +57,20 @@ class Pools:
         else:
             self.pools[name] = pool
         yield from self.requests.follow_pool(name)
-        self._mark_changed(POOL_RECORD + name.encode())
+        self._mark_changed(POOL_RECORD + name.encode(), None if pool is None else pool.pack())
 
     def set_request(self, request: Request) -> None:
         """Add or change a request."""
         self.requests.set(request)
         self.counts.set(request)
-        self._mark_changed(REQUEST_RECORD + request.id.encode())
+        self._mark_changed(REQUEST_RECORD + request.id.encode(), request.pack())
 
     def drop_request(self, request_id: str) -> None:
         """Delete a request that was released, cancelled or has expired."""
         self.requests.drop(request_id)
         self.counts.drop(request_id)
         self.overwritten.discard(request_id)
-        self._mark_changed(REQUEST_RECORD + request_id.encode())
+        self._mark_changed(REQUEST_RECORD + request_id.encode(), None)
 
     def sync(self, events: Sequence[bytes]) -> Steps[None]:
         """Update the requests whose keys were deleted or overwritten by other commands, such as a lease revocation."""
@@ -90,9 +92,8 @@ class Pools:
                     self.dirty = True
         self.seen = len(events)
 
-    def _mark_changed(self, name: bytes) -> None:
-        record = self._record(name)
-        self._changed.add(name)
+    def _mark_changed(self, name: bytes, record: bytes | None) -> None:
+        self._changed[name] = record
         self._effects.append(name + (b"" if record is None else record))
         self.dirty = True
 
@@ -105,21 +106,13 @@ class Pools:
         """The records of pools and requests that have changed since the last call, to be written to the table META."""
         puts: list[Item] = []
         deletes: list[bytes] = []
-        for name in sorted(self._changed):
-            record = self._record(name)
+        for name, record in sorted(self._changed.items()):
             if record is None:
                 deletes.append(name)
             else:
                 puts.append((name, record))
         self._changed.clear()
         return TableChange(META, puts, deletes)
-
-    def _record(self, name: bytes) -> bytes | None:
-        if name.startswith(POOL_RECORD):
-            pool = self.pools.get(name[len(POOL_RECORD) :].decode())
-            return None if pool is None else pool.pack()
-        request = self.requests.get(name[len(REQUEST_RECORD) :].decode())
-        return None if request is None else request.pack()
 
 
 def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:

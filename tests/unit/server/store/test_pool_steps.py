@@ -7,6 +7,7 @@ import pytest
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store import steps
 from raftkv.server.store.pools.line import Line
+from raftkv.server.store.pools.model import Request
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import EXPIRE_LEASES, LEASE_REVOKE, encode_batch, prefix_range_end
 from raftkv.wire.pools import (
@@ -113,6 +114,13 @@ def test_a_setting_that_sorts_the_queue_again_is_applied_in_steps(settings, monk
     entry = Entry(store.applied_index + 1, 1, ENTRY_COMMANDS, data)
     assert all(store.apply_step(entry) is None for _ in range(WAITING // PER_STEP))
     assert store.apply(entry)[0][0][0] == 0
+
+
+def test_the_start_of_a_commit_packs_no_request(monkeypatch):
+    pools = crowded(True).store.pools
+    wanted = {request.pack() for request in pools.requests.values()}
+    monkeypatch.delattr(Request, "pack")
+    assert wanted <= {record for _, record in pools.take_changes().puts}
 
 
 def test_an_ordinary_entry_takes_one_step():
