@@ -113,11 +113,11 @@ UNREADABLE: Final = (
     OverflowError,
 )
 
-_pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
+PACKER_BYTES_MAX = 4 * 1024 * 1024
 
 
 class RequestBuffers:
-    """The msgpack unpackers and the memory and time budgets that all native connections of a member share.
+    """The msgpack packer and unpackers, and the memory and time budgets, that all native connections of a member share.
 
     An unpacker takes 45 KB, so all connections share a pair. They hold no partial request between two reads.
     """
@@ -133,6 +133,7 @@ class RequestBuffers:
         self.answer_budget = answer_budget or AnswerBudget()
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.turns = turns or RequestTurns()
+        self.pack = new_packer().pack  # Each packer has a buffer of 256 KiB.
         self.spare: tuple[msgpack.Unpacker, msgpack.Unpacker] | None = None
         self.last_sender = 0  # The `id()` of the connection that received data last.
 
@@ -161,7 +162,6 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._waiting: bytearray | None = None
         self._has_turn = False  # A call of `_continue` is scheduled.
         self._held_bytes = 0  # The buffered request bytes that count against the shared memory budget.
-        self._pack = _pack
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
         self._host = ""
@@ -700,10 +700,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if self._reading_paused:
             self._update_reading()
         if self._transport is not None:
-            data = b"".join(map(self._pack, zip(group.request_ids, answers, strict=True)))
+            data = b"".join(map(self._buffers.pack, zip(group.request_ids, answers, strict=True)))
             write_now(self._transport, self._descriptor, data)
-            if len(data) > LARGE_ANSWER_BYTES:
-                self._buffers.answer_budget.hold(self, len(data))
+            self._count_answer(len(data))
 
     def _answer_now(self, request_id: int, answer: Answer) -> None:
         if self._transport is None:
@@ -711,16 +710,18 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if type(answer) is WaitAnswer:
             # The same answer may have megabytes and go to a thousand waiting clients. So it is encoded once and never
             # copied.
-            answer.encoded = answer.encoded or self._pack(answer)
-            self._transport.writelines((b"\x92" + self._pack(request_id), answer.encoded))
+            answer.encoded = answer.encoded or self._buffers.pack(answer)
+            self._transport.writelines((b"\x92" + self._buffers.pack(request_id), answer.encoded))
             self._count_answer(len(answer.encoded))
         else:
-            self._transport.write(self._pack((request_id, answer)))
+            self._transport.write(self._buffers.pack((request_id, answer)))
 
     def _count_answer(self, size_bytes: int) -> None:
         """Count an answer that was just sent against the member's budget, if it is large."""
         if size_bytes > LARGE_ANSWER_BYTES:
             self._buffers.answer_budget.hold(self, size_bytes)
+            if size_bytes > PACKER_BYTES_MAX:  # A packer's buffer never shrinks, and no budget counts it.
+                self._buffers.pack = new_packer().pack
 
     def _update_reading(self) -> None:
         if self._transport is None or self._transport.is_closing():

@@ -15,7 +15,8 @@ from raftkv.server.protocols.budgets.buffers import BufferBudget
 from raftkv.server.protocols.budgets.turns import RequestTurns
 from raftkv.server.protocols.native import connection as native
 from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
-from raftkv.wire.commands import GET, LEASE_GRANT, PUT, SERIALIZABLE, Answer, decode_batch
+from raftkv.wire import builders
+from raftkv.wire.commands import GET, LEASE_GRANT, PUT, SERIALIZABLE, Answer, as_read, decode_batch
 from raftkv.wire.pools import CREATE, POOL_CONFIGURE
 from raftkv.wire.protocol import (
     ACK,
@@ -620,5 +621,25 @@ def test_a_valid_request_of_many_items_is_taken_however_it_arrives(run: Run, rea
         for start in range(0, len(data), read_bytes):
             client.connection.data_received(data[start : start + read_bytes])
         assert client.answers() == [[2, [0, 1]]]
+
+    in_loop(run, scenario)
+
+
+def test_a_member_keeps_no_buffer_of_a_large_answer(run: Run) -> None:
+    def scenario() -> None:
+        client, value = NativeClient(), bytes(1 << 20)
+        client.greet()
+        client.connection.data_received(msgpack.packb([2, 0, builders.put(b"k", value)]))
+        client.cluster.settle()
+        tracemalloc.start()
+        try:
+            read = as_read(builders.txn([], [builders.range_(b"k", b"")] * 16))
+            client.connection.data_received(msgpack.packb([3, 0, read]))
+            client.cluster.settle()
+            assert len(client.transport.written) > 16 * len(value)
+            client.transport.written.clear()
+            assert tracemalloc.get_traced_memory()[0] < 4 * len(value)
+        finally:
+            tracemalloc.stop()
 
     in_loop(run, scenario)
