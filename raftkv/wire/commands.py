@@ -338,8 +338,8 @@ def plain_puts_bytes(commands: Sequence[Command]) -> int:
 
 _COMMAND_OVERHEAD_BYTES: Final = 512
 _COMPARE_BYTES: Final = 256
-_REWRITE_BYTES: Final = 16 * 1024
-_REWRITES_COUNTED_MAX: Final = 64  # So many fill an entry. More could make a transaction too large for the queue.
+_REWRITE_BYTES: Final = 32 * 1024
+_REWRITES_COUNTED_MAX: Final = 32  # So many fill an entry. More could make a transaction too large for the queue.
 # Each pool command runs the scheduler, which can take milliseconds. It counts as this many bytes, so that only a few
 # fit into one log entry.
 _POOL_BYTES: Final = 64 * 1024

@@ -240,7 +240,7 @@ def test_an_entry_has_few_writes_that_store_a_value_again():
     again = put(b"key", b"", flags=IGNORE_VALUE)
     writes = ([APPEND, 0, b"key", b"a"], again, txn([], [], [txn([], [again], [])]), [TAKE, 0, [], b"a", 1, b"b"])
     for write in (*writes, [GUARDED, 0, [[b"guard", 1]], writes[0]]):
-        assert Limits().entry_bytes_max // command_bytes(write) <= 64
+        assert Limits().entry_bytes_max // command_bytes(write) <= 32
     assert command_bytes(txn([], [again] * 10_000, [])) < Limits().connection_in_flight_bytes_max
 
 
