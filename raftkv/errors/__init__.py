@@ -26,6 +26,7 @@ class NotLeader(RaftKVError):
     """
 
     code = "not_leader"
+    default_message = "This member is not the leader."
     retryable = True
 
 
@@ -38,6 +39,7 @@ class NoQuorum(RaftKVError):
     """
 
     code = "no_quorum"
+    default_message = "This member cannot reach a majority of the cluster."
     retryable = True
 
 
@@ -48,6 +50,7 @@ class ShuttingDown(RaftKVError):
     """
 
     code = "shutting_down"
+    default_message = "This member is shutting down."
     retryable = True
 
 
@@ -59,6 +62,7 @@ class Overloaded(RaftKVError):
     """
 
     code = "overloaded"
+    default_message = "Too many requests are pending; try again later."
     retryable = True
 
 
@@ -73,6 +77,9 @@ class OutcomeUnknown(RaftKVError):
     """
 
     code = "outcome_unknown"
+    default_message = (
+        "The write may have happened: the connection failed, the leader changed or the time ran out before the answer."
+    )
     may_have_happened = True
 
 
@@ -83,6 +90,7 @@ class LeadershipLost(RaftKVError):
     """
 
     code = "leadership_lost"
+    default_message = "The leader lost leadership before the write was committed; the next leader may still commit it."
     retryable = True
     may_have_happened = True
 
@@ -95,6 +103,7 @@ class DeadlineExceeded(RaftKVError):
     """
 
     code = "deadline_exceeded"
+    default_message = "The request was not completed before its deadline."
     retryable = True
 
 
@@ -107,6 +116,10 @@ class SessionExpired(RaftKVError):
     """
 
     code = "session_expired"
+    default_message = (
+        "The client session has expired, so it is unknown whether the write was applied: read the key before you "
+        "repeat it."
+    )
     may_have_happened = True
 
 
@@ -118,6 +131,7 @@ class SessionWindow(RaftKVError):
     """
 
     code = "session_window"
+    default_message = "The sequence number of the write is outside the session's window, so its answer is not kept."
     may_have_happened = True
 
 
@@ -129,6 +143,7 @@ class AnswerDropped(RaftKVError):
     """
 
     code = "answer_dropped"
+    default_message = "The write, or one of the branches of the transaction, has run, but its answer was too large."
     may_have_happened = True
 
 
@@ -143,6 +158,7 @@ class TooManySessions(RaftKVError):
     """
 
     code = "too_many_sessions"
+    default_message = "The maximum number of client sessions (sessions_max) is reached."
 
 
 class KeyEmpty(InvalidRequest):
@@ -152,6 +168,7 @@ class KeyEmpty(InvalidRequest):
     """
 
     code = "key_empty"
+    default_message = "The key is empty."
 
 
 class KeyTooLarge(InvalidRequest):
@@ -161,6 +178,7 @@ class KeyTooLarge(InvalidRequest):
     """
 
     code = "key_too_large"
+    default_message = "The key is larger than the limit (key_bytes_max)."
 
 
 class ValueTooLarge(InvalidRequest):
@@ -170,6 +188,7 @@ class ValueTooLarge(InvalidRequest):
     """
 
     code = "value_too_large"
+    default_message = "The value is larger than the limit (value_bytes_max)."
 
 
 class RequestTooLarge(InvalidRequest):
@@ -180,6 +199,7 @@ class RequestTooLarge(InvalidRequest):
     """
 
     code = "request_too_large"
+    default_message = "The request is larger than the limit (request_bytes_max): split it."
 
 
 class TooManyOperations(InvalidRequest):
@@ -189,6 +209,7 @@ class TooManyOperations(InvalidRequest):
     """
 
     code = "too_many_operations"
+    default_message = "The transaction has more operations than the limit (txn_operations_max): split it."
 
 
 class DuplicateKey(InvalidRequest):
@@ -198,6 +219,7 @@ class DuplicateKey(InvalidRequest):
     """
 
     code = "duplicate_key"
+    default_message = "The transaction changes a key twice."
 
 
 class ValueProvided(InvalidRequest):
@@ -207,6 +229,7 @@ class ValueProvided(InvalidRequest):
     """
 
     code = "value_provided"
+    default_message = "A value and ignore_value cannot be combined."
 
 
 class LeaseProvided(InvalidRequest):
@@ -216,6 +239,7 @@ class LeaseProvided(InvalidRequest):
     """
 
     code = "lease_provided"
+    default_message = "A lease and ignore_lease cannot be combined."
 
 
 class KeyNotFound(RaftKVError):
@@ -226,6 +250,7 @@ class KeyNotFound(RaftKVError):
     """
 
     code = "key_not_found"
+    default_message = "The request needs an existing key, but the key does not exist."
 
 
 class NotANumber(RaftKVError):
@@ -235,6 +260,7 @@ class NotANumber(RaftKVError):
     """
 
     code = "not_a_number"
+    default_message = "The value is not a 64-bit decimal integer, so it cannot be incremented."
 
 
 class LeaseNotFound(RaftKVError):
@@ -245,6 +271,7 @@ class LeaseNotFound(RaftKVError):
     """
 
     code = "lease_not_found"
+    default_message = "The lease does not exist."
 
 
 class LeaseExists(RaftKVError):
@@ -254,6 +281,7 @@ class LeaseExists(RaftKVError):
     """
 
     code = "lease_exists"
+    default_message = "A lease with this id already exists."
 
 
 class LeaseTtlTooLarge(InvalidRequest):
@@ -263,6 +291,7 @@ class LeaseTtlTooLarge(InvalidRequest):
     """
 
     code = "lease_ttl_too_large"
+    default_message = "The lease TTL exceeds the maximum of 9,000,000,000 seconds."
 
 
 class TooManyLeases(RaftKVError):
@@ -274,6 +303,9 @@ class TooManyLeases(RaftKVError):
 
     # If `details["reserve"]` is True, the grant may still succeed when it is wrapped in the command RESERVED.
     code = "too_many_leases"
+    default_message = (
+        "The maximum number of leases (leases_max), the user's share of it, or the quota of a role is reached."
+    )
 
 
 class TooManyKeys(RaftKVError):
@@ -283,6 +315,7 @@ class TooManyKeys(RaftKVError):
     """
 
     code = "too_many_keys"
+    default_message = "The lease has reached its maximum number of keys (lease_keys_max): use another lease."
 
 
 class FencingTokenStale(RaftKVError):
@@ -294,6 +327,7 @@ class FencingTokenStale(RaftKVError):
     """
 
     code = "fencing_token_stale"
+    default_message = "The fencing token is no longer valid: the lock was released, lost or acquired by another client."
 
 
 class Compacted(RaftKVError):
@@ -303,6 +337,7 @@ class Compacted(RaftKVError):
     """
 
     code = "compacted"
+    default_message = "The requested revision has been compacted: use a newer one."
 
 
 class WatchCompacted(Compacted):
@@ -315,6 +350,10 @@ class WatchCompacted(Compacted):
     """
 
     code = "watch_compacted"
+    default_message = (
+        "Events that the watch has not received yet have been compacted: read the keys again, then watch from that "
+        "revision."
+    )
 
     @property
     def compact_revision(self) -> int:
@@ -330,6 +369,7 @@ class FutureRevision(RaftKVError):
     """
 
     code = "future_revision"
+    default_message = "The requested revision is newer than the current one."
 
 
 class NoSpace(RaftKVError):
@@ -341,6 +381,10 @@ class NoSpace(RaftKVError):
     """
 
     code = "no_space"
+    default_message = (
+        "The disk is full, or the quota of the store or of a role is reached: writes are refused, reads still work. "
+        "Free space, or delete keys and compact."
+    )
 
 
 class CorruptAlarm(RaftKVError):
@@ -350,6 +394,7 @@ class CorruptAlarm(RaftKVError):
     """
 
     code = "corrupt_alarm"
+    default_message = "The CORRUPT alarm is raised: writes are refused until it is disarmed."
 
 
 class Unsupported(RaftKVError):
@@ -359,6 +404,7 @@ class Unsupported(RaftKVError):
     """
 
     code = "unsupported"
+    default_message = "This member or this version of the cluster does not support the operation."
 
 
 class TransferRefused(RaftKVError):
@@ -368,6 +414,7 @@ class TransferRefused(RaftKVError):
     """
 
     code = "transfer_refused"
+    default_message = "Leadership cannot be transferred as requested."
 
 
 class MembershipRefused(RaftKVError):
@@ -377,6 +424,7 @@ class MembershipRefused(RaftKVError):
     """
 
     code = "membership_refused"
+    default_message = "The membership cannot be changed as requested; nothing was changed."
 
 
 class MemberNotFound(MembershipRefused):
@@ -386,6 +434,7 @@ class MemberNotFound(MembershipRefused):
     """
 
     code = "member_not_found"
+    default_message = "There is no member with this name or id."
 
 
 class PeerAddressTaken(MembershipRefused):
@@ -395,6 +444,7 @@ class PeerAddressTaken(MembershipRefused):
     """
 
     code = "peer_address_taken"
+    default_message = "Another member has this peer address."
 
 
 class NotALearner(MembershipRefused):
@@ -404,6 +454,7 @@ class NotALearner(MembershipRefused):
     """
 
     code = "not_a_learner"
+    default_message = "The member is already a voter."
 
 
 class LearnerNotReady(MembershipRefused):
@@ -413,6 +464,7 @@ class LearnerNotReady(MembershipRefused):
     """
 
     code = "learner_not_ready"
+    default_message = "The learner cannot be promoted yet: it has not caught up with the leader."
 
 
 class QuorumWouldBeLost(MembershipRefused):
@@ -422,6 +474,7 @@ class QuorumWouldBeLost(MembershipRefused):
     """
 
     code = "quorum_would_be_lost"
+    default_message = "The change would leave too few reachable voters for a quorum."
 
 
 class MembershipBusy(RaftKVError):
@@ -431,6 +484,7 @@ class MembershipBusy(RaftKVError):
     """
 
     code = "membership_busy"
+    default_message = "Another membership change is in progress; try again in a moment."
     retryable = True
 
 
@@ -445,6 +499,7 @@ class ClusterMismatch(RaftKVError):
     """
 
     code = "cluster_mismatch"
+    default_message = "The other side belongs to another cluster: check the address and the cluster name."
 
 
 class IncarnationMismatch(RaftKVError):
@@ -455,6 +510,7 @@ class IncarnationMismatch(RaftKVError):
     """
 
     code = "incarnation_mismatch"
+    default_message = "The member's data directory was replaced: remove the member from the cluster, then add it again."
 
 
 class ProtocolError(RaftKVError):
@@ -464,6 +520,7 @@ class ProtocolError(RaftKVError):
     """
 
     code = "protocol_error"
+    default_message = "The received data does not follow the protocol: check the port, or upgrade the older side."
 
 
 class Unreachable(RaftKVError):
@@ -474,6 +531,7 @@ class Unreachable(RaftKVError):
     """
 
     code = "unreachable"
+    default_message = "No member of the cluster could be reached; nothing was sent."
     retryable = True
 
 
@@ -485,6 +543,7 @@ class ClientClosed(RaftKVError):
     """
 
     code = "client_closed"
+    default_message = "The client was closed."
 
 
 # The local process and its disk.
@@ -497,6 +556,7 @@ class ConfigError(RaftKVError):
     """
 
     code = "config"
+    default_message = "A setting has an invalid value."
 
 
 class DataDirectoryInUse(RaftKVError):
@@ -506,6 +566,7 @@ class DataDirectoryInUse(RaftKVError):
     """
 
     code = "data_directory_in_use"
+    default_message = "Another process is using this data directory."
 
 
 class WrongDataDirectory(RaftKVError):
@@ -515,6 +576,7 @@ class WrongDataDirectory(RaftKVError):
     """
 
     code = "wrong_data_directory"
+    default_message = "The data directory belongs to another cluster or another member."
 
 
 class Corruption(RaftKVError):
@@ -525,6 +587,7 @@ class Corruption(RaftKVError):
     """
 
     code = "corruption"
+    default_message = "Stored data is damaged."
 
 
 class DiskFailure(RaftKVError):
@@ -534,6 +597,7 @@ class DiskFailure(RaftKVError):
     """
 
     code = "disk_failure"
+    default_message = "Reading or writing the log or the store failed, so this member must stop."
 
 
 class Diverged(RaftKVError):
@@ -544,6 +608,7 @@ class Diverged(RaftKVError):
     """
 
     code = "diverged"
+    default_message = "This member's store differs from that of a quorum, so this member must stop."
 
 
 class MissingExtra(RaftKVError):
@@ -553,6 +618,7 @@ class MissingExtra(RaftKVError):
     """
 
     code = "missing_extra"
+    default_message = "An optional part of raftkv is not installed."
 
 
 class Internal(RaftKVError):
@@ -562,4 +628,5 @@ class Internal(RaftKVError):
     """
 
     code = "internal"
+    default_message = "A bug in raftkv. Please report it with the logs."
     may_have_happened = True

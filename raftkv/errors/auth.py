@@ -14,6 +14,7 @@ class PermissionDenied(RaftKVError):
     """
 
     code = "permission_denied"
+    default_message = "The user has no permission for this request."
 
 
 class UserEmpty(RaftKVError):
@@ -23,6 +24,7 @@ class UserEmpty(RaftKVError):
     """
 
     code = "user_empty"
+    default_message = "Authentication is enabled and the request has no user: log in (--user)."
 
 
 class AuthOldRevision(RaftKVError):
@@ -32,6 +34,7 @@ class AuthOldRevision(RaftKVError):
     """
 
     code = "auth_old_revision"
+    default_message = "The user or its password has changed since the login: log in again."
 
 
 class InvalidAuthToken(RaftKVError):
@@ -41,6 +44,7 @@ class InvalidAuthToken(RaftKVError):
     """
 
     code = "invalid_auth_token"
+    default_message = "The token is unknown or has expired: log in again."
 
 
 class AuthFailed(RaftKVError):
@@ -51,6 +55,7 @@ class AuthFailed(RaftKVError):
     """
 
     code = "auth_failed"
+    default_message = "Unknown user or wrong password."
 
 
 class NoPasswordUser(RaftKVError):
@@ -60,6 +65,7 @@ class NoPasswordUser(RaftKVError):
     """
 
     code = "no_password_user"
+    default_message = "The user has no password: use its client certificate."
 
 
 class AuthNotEnabled(RaftKVError):
@@ -69,6 +75,7 @@ class AuthNotEnabled(RaftKVError):
     """
 
     code = "auth_not_enabled"
+    default_message = "Authentication is not enabled, so there is no login: leave out user and password."
 
 
 class InsecurePeers(RaftKVError):
@@ -78,6 +85,9 @@ class InsecurePeers(RaftKVError):
     """
 
     code = "insecure_peers"
+    default_message = (
+        "Authentication needs peer connections with mutual TLS: without it the members do not authenticate each other."
+    )
 
 
 class UserExists(RaftKVError):
@@ -87,6 +97,7 @@ class UserExists(RaftKVError):
     """
 
     code = "user_exists"
+    default_message = "A user with this name already exists."
 
 
 class UserNotFound(RaftKVError):
@@ -96,6 +107,7 @@ class UserNotFound(RaftKVError):
     """
 
     code = "user_not_found"
+    default_message = "There is no user with this name."
 
 
 class RoleEmpty(InvalidRequest):
@@ -105,6 +117,7 @@ class RoleEmpty(InvalidRequest):
     """
 
     code = "role_empty"
+    default_message = "The name of the role is empty."
 
 
 class RoleExists(RaftKVError):
@@ -114,6 +127,7 @@ class RoleExists(RaftKVError):
     """
 
     code = "role_exists"
+    default_message = "A role with this name already exists."
 
 
 class RoleNotFound(RaftKVError):
@@ -123,6 +137,7 @@ class RoleNotFound(RaftKVError):
     """
 
     code = "role_not_found"
+    default_message = "There is no role with this name."
 
 
 class RoleNotGranted(RaftKVError):
@@ -132,6 +147,7 @@ class RoleNotGranted(RaftKVError):
     """
 
     code = "role_not_granted"
+    default_message = "The user does not have this role."
 
 
 class PermissionNotGiven(InvalidRequest):
@@ -141,6 +157,7 @@ class PermissionNotGiven(InvalidRequest):
     """
 
     code = "permission_not_given"
+    default_message = "The request names no permission."
 
 
 class PermissionNotGranted(RaftKVError):
@@ -150,6 +167,7 @@ class PermissionNotGranted(RaftKVError):
     """
 
     code = "permission_not_granted"
+    default_message = "The role has no permission for exactly this range."
 
 
 class RootUserMissing(RaftKVError):
@@ -159,6 +177,7 @@ class RootUserMissing(RaftKVError):
     """
 
     code = "root_user_missing"
+    default_message = "Authentication needs a user `root`: create it first."
 
 
 class RootRoleMissing(RaftKVError):
@@ -168,6 +187,7 @@ class RootRoleMissing(RaftKVError):
     """
 
     code = "root_role_missing"
+    default_message = "Authentication needs a user `root` that has the role `root`: grant the role first."
 
 
 class InvalidAuthManagement(RaftKVError):
@@ -178,6 +198,7 @@ class InvalidAuthManagement(RaftKVError):
     """
 
     code = "invalid_auth_management"
+    default_message = "The change would leave no user who can manage users, or the permission's key range is empty."
 
 
 class AuthFull(RaftKVError):
@@ -187,6 +208,7 @@ class AuthFull(RaftKVError):
     """
 
     code = "auth_full"
+    default_message = "The maximum number of users, roles or permissions is reached."
 
 
 __all__ = [

@@ -15,6 +15,7 @@ class RaftKVError(Exception):
 
     Attributes:
         code: A stable name for the kind of error, such as "not_leader". The command line and HTTP use the same codes.
+        default_message: The message of an error that is made without one.
         details: Further facts as plain values (str, int, bytes, list, dict, None), such as the known leader in
             NotLeader. They are sent with the error.
         may_have_happened: False if the request has changed nothing and never will. True if a write may have been
@@ -26,6 +27,7 @@ class RaftKVError(Exception):
     __module__ = "raftkv.errors"
 
     code: ClassVar[str] = "error"
+    default_message: ClassVar[str] = "Base of all errors of raftkv."
     details: dict[str, Any]
     may_have_happened: bool = False
     retryable: ClassVar[bool] = False
@@ -33,7 +35,7 @@ class RaftKVError(Exception):
     def __init__(
         self, message: str = "", *, details: Mapping[str, Any] | None = None, may_have_happened: bool | None = None
     ) -> None:
-        super().__init__(message or " ".join((self.__doc__ or self.code).partition("\n\n")[0].split()))
+        super().__init__(message or self.default_message)
         self.details = dict(details or {})
         if may_have_happened is not None:
             self.may_have_happened = may_have_happened
@@ -43,6 +45,8 @@ class RaftKVError(Exception):
         assert "code" in cls.__dict__, f"{cls.__name__} must define its own code"
         assert cls.code not in _BY_CODE, f"error code {cls.code} is already used by {_BY_CODE[cls.code].__name__}"
         _BY_CODE[cls.code] = cls
+        if "default_message" not in cls.__dict__:  # Subclasses in programs for earlier releases rely on this.
+            cls.default_message = " ".join((cls.__doc__ or cls.code).partition("\n\n")[0].split())
 
     @property
     def message(self) -> str:
@@ -60,6 +64,7 @@ class InvalidRequest(RaftKVError):
     __module__ = "raftkv.errors"
 
     code = "invalid_request"
+    default_message = "The request is malformed."
 
 
 SESSIONS_ADVICE: Final = "use fewer clients, and reuse them: the session of a closed client stays for session_ttl_ms"

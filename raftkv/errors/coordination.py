@@ -12,6 +12,7 @@ class NotAcquired(RaftKVError):
     """
 
     code = "not_acquired"
+    default_message = "Not acquired within the timeout; the request has left the queue."
 
 
 class LockLost(RaftKVError):
@@ -21,6 +22,7 @@ class LockLost(RaftKVError):
     """
 
     code = "lock_lost"
+    default_message = "A lock, claim or grant is no longer held: its lease expired or could not be renewed."
 
 
 class NotHeld(RaftKVError):
@@ -31,6 +33,7 @@ class NotHeld(RaftKVError):
     """
 
     code = "not_held"
+    default_message = "The lock, claim or grant is not held, so it cannot be released."
 
 
 # Pools.
@@ -43,6 +46,7 @@ class PoolNotFound(RaftKVError):
     """
 
     code = "pool_not_found"
+    default_message = "There is no pool with this name."
 
 
 class PoolExists(RaftKVError):
@@ -52,6 +56,7 @@ class PoolExists(RaftKVError):
     """
 
     code = "pool_exists"
+    default_message = "A pool with this name already exists."
 
 
 class PoolBusy(RaftKVError):
@@ -61,6 +66,7 @@ class PoolBusy(RaftKVError):
     """
 
     code = "pool_busy"
+    default_message = "The pool cannot be deleted: it has grants or waiting requests."
 
 
 class DemandTooLarge(InvalidRequest):
@@ -70,6 +76,7 @@ class DemandTooLarge(InvalidRequest):
     """
 
     code = "demand_too_large"
+    default_message = "The request exceeds the capacity of the pool or the quota of the tenant."
 
 
 class PoolRequestExists(RaftKVError):
@@ -79,6 +86,7 @@ class PoolRequestExists(RaftKVError):
     """
 
     code = "pool_request_exists"
+    default_message = "Another request already uses this id."
 
 
 class PoolRequestNotFound(RaftKVError):
@@ -88,6 +96,7 @@ class PoolRequestNotFound(RaftKVError):
     """
 
     code = "pool_request_not_found"
+    default_message = "There is no request with this id."
 
 
 class TooManyPoolRequests(RaftKVError):
@@ -97,6 +106,9 @@ class TooManyPoolRequests(RaftKVError):
     """
 
     code = "too_many_pool_requests"
+    default_message = (
+        "The maximum number of pool requests (pool_requests_max), a share of it, or the quota of a role is reached."
+    )
 
 
 # Jobs.
@@ -109,6 +121,7 @@ class JobNotFound(RaftKVError):
     """
 
     code = "job_not_found"
+    default_message = "There is no job with this id."
 
 
 class JobState(RaftKVError):
@@ -118,6 +131,7 @@ class JobState(RaftKVError):
     """
 
     code = "job_state"
+    default_message = "This operation is not allowed in the job's current state."
 
 
 # Rendezvous.
@@ -130,3 +144,4 @@ class QueueEmpty(RaftKVError):
     """
 
     code = "queue_empty"
+    default_message = "The rendezvous queue is empty."

@@ -13,7 +13,7 @@ LIMITS = Limits(map_bytes=64 * MIB, session_window=64, session_answer_bytes_max=
 @pytest.fixture(params=["x", "x" * 300], ids=["short", "long"])
 def build(request, monkeypatch):
     """Opens the store with a version that words the error for a value that is not a number like this."""
-    monkeypatch.setattr(NotANumber, "__doc__", request.param)
+    monkeypatch.setattr(NotANumber, "default_message", request.param)
     keyspace = MemoryKeyspace()
     return lambda: Driver(keyspace, LIMITS)
 
