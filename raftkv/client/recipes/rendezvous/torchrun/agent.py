@@ -25,7 +25,7 @@ from raftkv.client.recipes.rendezvous.torchrun.records import (
     Run,
     listed,
 )
-from raftkv.client.recipes.rendezvous.torchrun.rules import LEAVING_NOTE, STOPPING_NOTE
+from raftkv.client.recipes.rendezvous.torchrun.rules import Note, read_note
 from raftkv.client.recipes.rendezvous.torchrun.settings import Settings
 from raftkv.client.recipes.rendezvous.torchrun.tasks import Changes, first_of
 from raftkv.client.recipes.rendezvous.torchrun.view import read_census
@@ -88,7 +88,7 @@ class Agent:
         self._agents_store: AsyncStore | None = None
         self._serves_workers = False
         self._is_in_trouble = False
-        self._last_note = ""
+        self._last_note = Note()
         """What the coordinator's note said at the last report; empty if there was none."""
         self._has_seen_saving = False
         """Whether a note has said during this wait that workers of the last round have not ended yet."""
@@ -175,7 +175,7 @@ class Agent:
         Returns None if the run has ended and this node begins a new one.
         """
         report_at, behind, refuse_at = monotonic() + FIRST_REPORT_S, "", 0.0
-        self._last_note, self._has_seen_saving, state_at_timeout = "", False, ""
+        self._last_note, self._has_seen_saving, state_at_timeout = Note(), False, ""
         is_extended = False
         while True:
             self._presence.check()
@@ -211,7 +211,7 @@ class Agent:
             # The other nodes have the same timeout, and leave at about the same time. Read who is missing just before,
             # so that the error does not name those nodes, too. The coordinator may have left, and its note with it.
             if not state_at_timeout and deadline.remaining_s <= min(BEFORE_TIMEOUT_S, self.settings.join_s / 10):
-                state_at_timeout = await self._awaited(run, without_note=self._last_note)
+                state_at_timeout = await self._awaited(run, without_note=self._last_note.text)
             # No round can begin while old workers save, so the time that they may take is added once.
             if deadline.has_passed and self._has_seen_saving and not is_extended:
                 deadline, state_at_timeout, is_extended = Deadline(run.stop_s + self.settings.last_call_s), "", True
@@ -241,7 +241,7 @@ class Agent:
 
     async def _awaited(self, run: Run, without_note: str = "") -> str:
         """Describe whom this node waits for. `without_note` is the fallback if the coordinator has left no note."""
-        trouble, self._last_note = self._presence.trouble, ""
+        trouble, self._last_note = self._presence.trouble, Note()
         if trouble is None:
             try:
                 note = await self._kv.get_kv(self._record.keys.coordinator(run.generation), timeout=SHORT_REQUEST_S)
@@ -250,9 +250,9 @@ class Agent:
         if trouble is not None:
             return f"this node is out of touch with the run: {trouble.code}: {trouble.message}"
         if note is not None and note.value:
-            self._last_note = printable(note.value.decode(errors="replace"))
-            self._has_seen_saving |= LEAVING_NOTE in self._last_note or STOPPING_NOTE in self._last_note
-            return self._last_note
+            self._last_note = read_note(printable(note.value.decode(errors="replace")))
+            self._has_seen_saving |= self._last_note.has_leaving_nodes or self._last_note.has_stopping_nodes
+            return self._last_note.text
         # A coordinator ends a round at once if one of its nodes waits, or if it has room for this one.
         if run.state == RUNNING and self._node.id not in run.ids and len(run.ids) >= run.size_max:
             return f"round {run.round} has no free place; it runs on {listed(run.names)}"
@@ -315,7 +315,7 @@ class Agent:
                 report_at = monotonic() + REPORT_EVERY_S
                 self._log(f"{self._title}: this node has finished, and waits; {await self._awaited(run)}")
                 # Workers may exit with 0 when another node is preempted. That node's end then begins a new round.
-                if LEAVING_NOTE in self._last_note:
+                if self._last_note.has_leaving_nodes:
                     deadline = Deadline(timeout)
             await self._changes.next(min(POLL_EVERY_S, deadline.remaining_s))
         if self.end is None:

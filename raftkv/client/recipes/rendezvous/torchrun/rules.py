@@ -5,14 +5,27 @@ time only while one of them is cut off from the cluster.
 """
 
 import os
-from typing import Final, Iterable
+from typing import Final, Iterable, NamedTuple
 
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, State
 from raftkv.client.recipes.rendezvous.torchrun.records import ENDED, FAILED, RUNNING, WAITING, Run, listed
 
-LEAVING_NOTE: Final = "leaving, and perhaps still saving: "
-STOPPING_NOTE: Final = "not known to have stopped their workers: "
-"""While the coordinator's note has one of these, the wait of the other nodes is extended."""
+# The coordinator's note is stored as text, which agents of all releases read. So these labels are a part of its format.
+_LEAVING_LABEL: Final = "leaving, and perhaps still saving: "
+_STOPPING_LABEL: Final = "not known to have stopped their workers: "
+
+
+class Note(NamedTuple):
+    """Whom a run waits for, as its coordinator reports it. Nodes that leave or stop extend the wait of the others."""
+
+    text: str = ""
+    has_leaving_nodes: bool = False
+    has_stopping_nodes: bool = False
+
+
+def read_note(text: str) -> Note:
+    """Decode the result of `awaited`."""
+    return Note(text, _LEAVING_LABEL in text, _STOPPING_LABEL in text)
 
 
 class Census:
@@ -116,14 +129,14 @@ def _next_round(run: Run, census: Census) -> Run:
 
 def awaited(run: Run, census: Census) -> str:
     """Describe whom the run waits for, for the logs of the nodes. Empty while all nodes of a round train."""
-    leaving = [LEAVING_NOTE + listed(node.name for node in census.leaving)] if census.leaving else []
+    leaving = [_LEAVING_LABEL + listed(node.name for node in census.leaving)] if census.leaving else []
     training = listed(node.name for node in census.training)
     if run.state == RUNNING:
         return "; ".join(leaving + ([f"still working: {training}"] if census.finished and census.training else []))
     size = str(run.size_min) if run.size_min == run.size_max else f"{run.size_min} to {run.size_max}"
     parts = [f"{len(census.waiting)} of {size} nodes have come: {listed(n.name for n in census.waiting)}", *leaving]
     if census.training:
-        parts.append(STOPPING_NOTE + training)
+        parts.append(_STOPPING_LABEL + training)
     gone = [*census.lost.values(), *(node.name for node in census.gave_up)]
     lacking = run.size_min - len(census.waiting) - len(census.training)
     if lacking > 0:
