@@ -5,6 +5,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Iterator
 
 from raftkv.errors import Unreachable
+from raftkv.wire import causes
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.settings import Settings
@@ -16,6 +17,14 @@ if TYPE_CHECKING:
 OPEN_END = b"\0"
 """As a range end, it means "up to the last key". As a key, it is the smallest possible key."""
 SILENT_SECONDS = 1.0
+# This is how etcd looks to the native client: it takes the greeting for an HTTP request and waits for the end of the
+# line. If the random session id happens to contain one, it closes the connection.
+CAUSES_AT_ETCD = {
+    causes.TIMED_OUT,
+    causes.CLOSED_BEFORE_GREETING,
+    causes.MAY_NEED_TLS,
+    causes.MAY_NEED_CLIENT_CERTIFICATE,
+}
 
 
 @contextmanager
@@ -37,9 +46,7 @@ def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
         try:
             yield client
         except Unreachable as error:
-            # This is how etcd looks to the native client: it takes the greeting for an HTTP request and waits for the
-            # end of the line. If the random session id happens to contain one, it closes the connection.
-            looks_like_etcd = "(timed out)" in error.message or "before its greeting" in error.message
+            looks_like_etcd = not CAUSES_AT_ETCD.isdisjoint(causes.causes_of_call(error))
             if client._was_reached or is_etcd(settings) or not looks_like_etcd:
                 raise
             advice = "if the server is etcd, write etcd:// in front of the endpoints"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
 
 from raftkv.client.sansio.endpoints import split_endpoints
 from raftkv.errors import ConfigError
+from raftkv.wire import causes
 
 if TYPE_CHECKING:
     import socket
@@ -119,7 +120,9 @@ def make_context(tls: Tls) -> "ssl.SSLContext":
         else:
             context.load_default_certs()
     except OSError as error:
-        raise ConfigError(f"CA file {tls.ca_file}: {_describe(error)}") from None
+        raise ConfigError(
+            f"CA file {tls.ca_file}: {_describe(error)}", details={"cause": causes.CA_FILE_UNUSABLE}
+        ) from None
     if tls.cert_file is not None:
         try:
             # Without `password`, OpenSSL would prompt on the terminal for an encrypted key.

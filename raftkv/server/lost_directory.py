@@ -22,6 +22,7 @@ from raftkv.server.protocols.standby import Standby
 from raftkv.server.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.server.storage.foreign_content import RESCUED_PREFIX
 from raftkv.server.store.keyspace.lmdb_keyspace import sync_directory
+from raftkv.wire import causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET
 
@@ -39,7 +40,7 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
     The member must have stopped serving.
     """
     lost = f"{DIRECTORY_LOST}: {member.directory_watch.loss}"
-    standby = Standby(member.config, member.tls.get("client"), f"{lost}. It is saving its data")
+    standby = Standby(member.config, member.tls.get("client"), causes.DIRECTORY_LOST, f"{lost}. It is saving its data")
     async with contextlib.AsyncExitStack() as ports:
         try:
             await ports.enter_async_context(standby)
@@ -51,31 +52,33 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
             is_last_attempt = stopped.done()
             # Whatever has deleted the directory may run again, and delete the saved file, too.
             if saved is None or not saved.exists():
-                outcome, saved = await _try_to_save(member)
+                cause, outcome, saved = await _try_to_save(member)
                 if outcome != said:
                     said = outcome
                     log.error("%s. %s. `raftkv doctor` says how to go on", lost, outcome)
-                    standby.say(f"{lost}. {outcome}")
+                    standby.say(cause, f"{lost}. {outcome}")
             if is_last_attempt:
                 return
             await asyncio.wait([stopped], timeout=RETRY_SECONDS)
 
 
-async def _try_to_save(member: Member) -> tuple[str, Path | None]:
-    """Try to save the store as a backup. Returns a message for the operator, and the backup's path or None."""
+async def _try_to_save(member: Member) -> tuple[str, str, Path | None]:
+    """Try to save the store as a backup. Returns a cause, its message, and the backup's path or None."""
     if member.directory_watch.is_moved:
         # Save nothing: that would create a directory at the old path, which would be in the way when the operator moves
         # the original back. If the moved directory is deleted later, the data is saved then.
-        return f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member", None
+        text = f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member"
+        return causes.DIRECTORY_MOVED, text, None
     storage = member.storage
     if not storage.store.cluster_id or member.raft.lacks_store or storage.is_replacing:
-        return "It has no store that could be saved", None
+        return causes.DIRECTORY_LOST, "It has no store that could be saved", None
     try:
         await _commit(member)
         target, revision = await _write_backup(member)
     except (OSError, RaftKVError) as error:
-        return f"{NOT_SAVED_YET}: it may hold the only copy of the data, and cannot save it yet ({error})", None
-    return f"Its data up to revision {revision} is saved in the backup {target}", target
+        text = f"{NOT_SAVED_YET}: it may hold the only copy of the data, and cannot save it yet ({error})"
+        return causes.DIRECTORY_NOT_SAVED, text, None
+    return causes.DIRECTORY_LOST, f"Its data up to revision {revision} is saved in the backup {target}", target
 
 
 async def _commit(member: Member) -> None:

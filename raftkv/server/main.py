@@ -47,6 +47,7 @@ from raftkv.server.storage.self_repair import repair, take_store_damage
 from raftkv.server.support import audit_log
 from raftkv.server.support.logs import cycle_level, set_up_logging
 from raftkv.server.support.repairs import with_repair
+from raftkv.wire import causes
 from raftkv.wire.protocol import WAITS_TO_JOIN
 
 log = logging.getLogger("raftkv")
@@ -196,7 +197,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> NoReturn:
             # Another cluster with the same name was found, so this member stays up without serving. If it exited, a
             # supervisor would restart it, and it would start serving whenever the other cluster is down.
             log.error("%s", member.second_cluster.result())
-            async with Standby(config, member.tls.get("client"), member.second_cluster.result()):
+            async with Standby(config, member.tls.get("client"), causes.SECOND_CLUSTER, member.second_cluster.result()):
                 await stopped
         if stopped.done():
             _close_and_exit(directory)
@@ -220,8 +221,10 @@ def _close_and_exit(directory: DataDirectory) -> NoReturn:
 
 async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
     """Join the cluster. Until that succeeds, the member's ports report why it is waiting. Raises RaftKVError."""
-    async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
-        return await join(config, directory.path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
+    async with Standby(config, client_tls(config), causes.WAITS_TO_JOIN, WAITS_TO_JOIN) as standby:
+        return await join(
+            config, directory.path, lambda reason: standby.say(causes.WAITS_TO_JOIN, f"{WAITS_TO_JOIN}: {reason}")
+        )
 
 
 async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:

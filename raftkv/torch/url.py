@@ -9,10 +9,10 @@ from typing import Any, Final, Mapping, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.options import login_of, tls_of
-from raftkv.client.recipes.rendezvous.round import round_ended
 from raftkv.client.tls import Tls
 from raftkv.common.input_text import without_login
-from raftkv.errors import ConfigError, LockLost, RaftKVError, UserEmpty
+from raftkv.errors import ConfigError, RaftKVError, UserEmpty
+from raftkv.wire import causes
 
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"
@@ -126,7 +126,7 @@ def explained(error: RaftKVError) -> str:
     if isinstance(error, UserEmpty):  # its own advice is for the command line
         return f"{error.code}: the cluster needs a login: set RAFTKV_USER and RAFTKV_PASSWORD"
     text = f"{error.code}: {error.message}"
-    if isinstance(error, LockLost) and error.message == round_ended().message:
+    if causes.cause_of(error) == causes.ROUND_EXPIRED:
         text += (
             ". A round's keys are deleted when none of its participants reaches the cluster for `ttl` seconds. Start "
             "the job and its proxies again, and set `ttl` (torch-proxy: --ttl) to the longest outage to survive"

@@ -8,6 +8,7 @@ from raftkv.client.results import Member
 from raftkv.client.sansio.diagnosis import KEEP_DATA, NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
+from raftkv.wire import causes
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
@@ -75,7 +76,7 @@ def check_announced(call: Call, rows: list[dict[str, Any]], members: list[Member
             continue
         (reply,) = engine.ask_status([member.address], ANNOUNCED_SECONDS)
         if isinstance(reply, RaftKVError):
-            found = "which refuses connections" if "connection refused" in reply.message.lower() else ""
+            found = "which refuses connections" if causes.CONNECTION_REFUSED in causes.causes_of_call(reply) else ""
         else:
             found = "where another member answers" if reply["id"] != member.id else ""
         if found:
@@ -167,7 +168,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         from raftkv.server.storage.foreign_content import check_no_foreign_content
         from raftkv.server.storage.member_file import Incarnations, load_membership
         from raftkv.server.storage.recovery import inspect_survivor
-        from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair
+        from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair, without_repair
         from raftkv.server.wal.disk import RealDisk
         from raftkv.server.wal.wal import Wal
     subject = str(path)
@@ -176,8 +177,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     try:
         check_no_foreign_content(path)
     except ConfigError as error:
-        text, _, repair = error.message.rpartition("; ")
-        return subject, [Finding(PROBLEM, subject, text, repair)], True
+        return subject, [Finding(PROBLEM, subject, error.details["found"], error.details["repair"])], True
     findings, membership = find_foreign_files(path), None
     try:
         membership = load_membership(path)
@@ -205,9 +205,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         text = f"in use by process {error.details['pid']}: its log was not read"
         findings.append(Finding(NOTICE, subject, text, "stop the member to have it checked"))
     except Corruption as error:
-        text = error.details.get("found") or error.message.partition(REPLACE_MEMBER)[0].partition("do not edit")[
-            0
-        ].rstrip(": ")
+        text = without_repair(error)
         repair = f"{REPLACE_MEMBER}. {RECOVER}"
         if membership is not None and Wal.exists(RealDisk(), str(path / "wal")):
             repair = f"start it: it repairs itself if other members have the data. If it stops instead, {repair}"

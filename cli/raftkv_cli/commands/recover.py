@@ -13,6 +13,7 @@ from raftkv.client.sansio.diagnosis import UNREACHABLE, log_end, newest_log
 from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import AuthFailed, Corruption, RaftKVError, UserEmpty
+from raftkv.wire import causes
 from raftkv_cli.call import Call
 from raftkv_cli.extras import explaining_missing_packages, require_linux
 from raftkv_cli.output import write_message
@@ -38,11 +39,10 @@ def run(call: Call) -> None:
     try:
         survivor = recovery.inspect_survivor(path, DEFAULT_LIMITS, keep_log=keep_log)
     except Corruption as error:
-        advice = error.details.get("advice")
-        if advice is None:  # the damage is not in the log, so --without-log would not help
+        if causes.cause_of(error) != causes.LOG_DAMAGED:  # --without-log would not help
             raise
         raise Failed(
-            f"{error.message.removesuffix(f'; {advice}')}; if no other member has a whole log, add --without-log: the"
+            f"{error.details['found']}; if no other member has a whole log, add --without-log: the"
             " last writes that were not yet in the store are lost then"
         ) from None
     if not survivor.has_data:

@@ -17,6 +17,7 @@ from raftkv.errors import (
     Unreachable,
     from_code,
 )
+from raftkv.wire import causes
 from raftkv.wire.backup import trailer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
@@ -205,7 +206,7 @@ def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
 
 def is_of_another_cluster(error: RaftKVError) -> bool:
     """Whether the client refused a member because it had already talked to a member of a different cluster."""
-    return "belongs to cluster" in error.message
+    return causes.OTHER_CLUSTER in causes.causes_of_call(error)
 
 
 def two_clusters_error(reasons: str) -> ClusterMismatch:

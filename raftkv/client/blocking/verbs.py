@@ -44,6 +44,7 @@ from raftkv.client.sansio.requests import (
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, FencingTokenStale, InvalidRequest, RaftKVError, Unsupported
+from raftkv.wire import causes
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
@@ -841,7 +842,7 @@ class Verbs(Writes):
         try:
             return self._submit(command, kind, timeout)
         except (Unsupported, InvalidRequest) as error:
-            if not error.message.startswith(f"operation {command[0]} is not known"):
+            if causes.cause_of(error) != causes.UNKNOWN_OPERATION:
                 raise
             raise Unsupported("showing and setting limits needs version 0.3.2 on every member: upgrade first") from None
 
@@ -1188,7 +1189,8 @@ class Verbs(Writes):
 
         Returns:
             One dict per member, with at least the keys `name`, `id`, `endpoint`, `role`, `term`, `leader`,
-            `commit_index`, `applied_index`, `revision`, `db_size_bytes`, `version` and `errors`.
+            `commit_index`, `applied_index`, `revision`, `db_size_bytes`, `version` and `errors`. `causes`
+            has a stable name for each of the errors, such as "connection_refused" or "no_quorum".
 
         Raises:
             InvalidRequest: `timeout` is NaN.
@@ -1741,7 +1743,7 @@ class Verbs(Writes):
         try:
             self._write(command, timeout)
         except Unsupported as error:
-            if not error.message.startswith(f"operation {command[0]} is not known"):  # as older members answer
+            if causes.cause_of(error) != causes.UNKNOWN_OPERATION:  # as older members answer
                 raise
             text = "quotas need version 0.3.2 on every member: upgrade first"
             raise Unsupported(text, details={"version": "0.3.2"}) from None

@@ -3,7 +3,8 @@
 import os
 from typing import Any, Final, Iterator, Sequence
 
-from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv.errors import RaftKVError
+from raftkv.wire import causes
 from raftkv.wire.commands import APPEND, DELETE_RANGE, GET, GUARDED, INCREMENT, PUT, RANGE, READ_TXN, TXN
 
 _WORDS: Final = {PUT: "write", INCREMENT: "write", APPEND: "write", DELETE_RANGE: "delete", GET: "read", RANGE: "read"}
@@ -15,7 +16,7 @@ def with_subject(error: RaftKVError, command: Sequence[Any], user: str | None) -
 
     Members cannot add this themselves: their answers are replicated state, and must be the same in all versions.
     """
-    if error.code != PermissionDenied.code or error.message != PermissionDenied().message or user is None:
+    if user is None or causes.cause_of(error) != causes.NO_KEY_PERMISSION:
         return error
     while command[0] == GUARDED:
         command = command[3]

@@ -12,6 +12,7 @@ from raftkv.client.sansio.debug_log import debug
 from raftkv.common.input_text import without_login
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import ClusterMismatch, ConfigError, RaftKVError
+from raftkv.wire import causes
 from raftkv.wire.versions import Version, read_version
 
 DEFAULT_PORT: Final = 2379
@@ -178,7 +179,8 @@ class ClusterView:
             self.replacement.is_suspected = True
             raise ClusterMismatch(
                 f"{address} belongs to cluster {handshake.cluster_name!r} ({handshake.cluster_id:x}), "
-                f"this client talks to cluster {self._cluster_name!r} ({self._cluster_id:x})"
+                f"this client talks to cluster {self._cluster_name!r} ({self._cluster_id:x})",
+                details={"cause": causes.OTHER_CLUSTER},
             )
         self._cluster_id = self._cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name

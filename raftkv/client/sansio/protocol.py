@@ -14,6 +14,7 @@ from raftkv.client.sansio.endpoints import Handshake, peer_or_none
 from raftkv.client.sansio.session import DEFAULT_TTL_S, ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVError, RequestTooLarge, ValueTooLarge
 from raftkv.errors.base import how_to_raise
+from raftkv.wire import causes
 from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
 from raftkv.wire.protocol import (
     ACK,
@@ -239,7 +240,8 @@ class ClientProtocol:
 
     def _greeting_refusal(self, answer: Answer) -> RaftKVError:
         error = failure_of(answer)
-        if isinstance(error, ClusterMismatch) and self._cluster_name and repr(self._cluster_name) not in error.message:
+        names_both = causes.cause_of(error) == causes.OTHER_CLUSTER_NAME
+        if isinstance(error, ClusterMismatch) and self._cluster_name and not names_both:
             return ClusterMismatch(
                 f"{error.message} (this client wants {self._cluster_name!r})",
                 details=error.details,
@@ -254,7 +256,11 @@ class ClientProtocol:
         if self._cluster_name is not None and handshake.cluster_name != self._cluster_name:
             return ClusterMismatch(
                 f"the client wants cluster {self._cluster_name!r}, this is {handshake.cluster_name!r}",
-                details={"wanted": self._cluster_name, "actual": handshake.cluster_name},
+                details={
+                    "cause": causes.OTHER_CLUSTER_NAME,
+                    "wanted": self._cluster_name,
+                    "actual": handshake.cluster_name,
+                },
             )
         return None
 

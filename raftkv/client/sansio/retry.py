@@ -11,6 +11,7 @@ Decision: Send, ExtendAttempt, Wait or Stop. Both clients and the simulator run 
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
 """
 
+import errno
 import os
 from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
@@ -34,6 +35,7 @@ from raftkv.errors import (
     RaftKVError,
     Unreachable,
 )
+from raftkv.wire import causes
 
 # Kinds of calls.
 READ: Final = 0
@@ -102,7 +104,10 @@ _CERTAIN: Final = (InvalidRequest, KeyNotFound, LeaseNotFound, NotANumber, Compa
 
 def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
     """A connection broke while a request was in flight."""
-    return Unreachable(f"connection lost: {_reason(reason)}" if reason else "connection closed by the member")
+    if not reason:
+        return Unreachable("connection closed by the member")
+    text, cause = _describe(reason)
+    return _unreachable(f"connection lost: {text}", causes.NO_ANSWER if cause == causes.TIMED_OUT else cause)
 
 
 def no_handshake_error(reason: BaseException | None, is_encrypted: bool, has_greeted: bool = False) -> RaftKVError:
@@ -113,25 +118,28 @@ def no_handshake_error(reason: BaseException | None, is_encrypted: bool, has_gre
     """
     if reason is not None and not (is_encrypted and isinstance(reason, ConnectionError)):
         return connection_lost_error(reason)  # with TLS, writing to the closed connection can fail first
-    if has_greeted and not is_encrypted:
-        return Unreachable("connection closed by the member before its greeting")
-    hint = "does it require a client certificate?" if is_encrypted else "does it require TLS? then use https://"
-    return Unreachable(f"connection closed by the member before its greeting ({hint})")
+    text = "connection closed by the member before its greeting"
+    if is_encrypted:
+        return _unreachable(f"{text} (does it require a client certificate?)", causes.MAY_NEED_CLIENT_CERTIFICATE)
+    if has_greeted:
+        return _unreachable(text, causes.CLOSED_BEFORE_GREETING)
+    return _unreachable(f"{text} (does it require TLS? then use https://)", causes.MAY_NEED_TLS)
 
 
 def connect_error(reason: BaseException | str) -> RaftKVError:
     """A connection could not be opened."""
-    return Unreachable(_reason(reason))
+    return _unreachable(*_describe(reason))
 
 
 def no_answer_error(is_alive: bool) -> RaftKVError:
     """The error for an attempt that timed out. `is_alive` says whether the member has sent anything else meanwhile."""
-    return Unreachable("connected, but no answer in time" if is_alive else "no answer in time")
+    return _unreachable("connected, but no answer in time" if is_alive else "no answer in time", causes.NO_ANSWER)
 
 
 def mismatch_error(address: str, error: ClusterMismatch) -> ClusterMismatch:
     """The same error with the address in its message, which names both clusters."""
-    text = error.message if error.message.startswith(address) else f"{address}: {error.message}"
+    has_address = causes.cause_of(error) == causes.OTHER_CLUSTER
+    text = error.message if has_address else f"{address}: {error.message}"
     return ClusterMismatch(text, details=error.details)
 
 
@@ -174,7 +182,10 @@ def timeout_error(
     """The error of a call whose deadline passed: short, with every member that was asked and its last answer."""
     seen = ", ".join(f"{address} ({_short(error)})" for address, error in tried.items())
     said = f": {seen}" if seen else ""  # empty when the only member asked has not answered yet
-    details = {"endpoints": {address: error.message for address, error in tried.items()}}
+    details = {
+        "endpoints": {address: error.message for address, error in tried.items()},
+        "causes": {address: causes.cause_of(error) for address, error in tried.items()},
+    }
     within = f"within {timeout_s:.3g} s"
     if uncertain:
         text = f"no answer {within}, the write may have happened{said}"
@@ -210,25 +221,52 @@ _SHORT_TEXTS: Final = {
 }
 
 
-def _reason(reason: BaseException | str) -> str:
-    """The text of the operating system without error numbers: "connection refused", "timed out"."""
+def _unreachable(text: str, cause: str) -> Unreachable:
+    return Unreachable(text, details={"cause": cause} if cause else None)
+
+
+_CAUSE_OF_ERRNO: Final = {
+    errno.ECONNREFUSED: causes.CONNECTION_REFUSED,
+    errno.ETIMEDOUT: causes.TIMED_OUT,
+    errno.EHOSTUNREACH: causes.NO_ROUTE,
+    errno.ENETUNREACH: causes.NO_ROUTE,
+}
+# These are words of OpenSSL and of `_without_numbers`. The first match counts.
+_CAUSE_OF_TLS_WORDS: Final = {
+    "connection closed": causes.NO_TLS,
+    "wrong version": causes.NO_TLS,
+    " alert ": causes.CLIENT_CERTIFICATE_REFUSED,
+    "certificate has expired": causes.CERTIFICATE_EXPIRED,
+    "hostname mismatch": causes.CERTIFICATE_LACKS_NAME,
+    "ip address mismatch": causes.CERTIFICATE_LACKS_ADDRESS,
+}
+
+
+def _describe(reason: BaseException | str) -> tuple[str, str]:
+    """The text of the operating system without error numbers, such as "timed out", and its cause if that is known."""
     if isinstance(reason, str):
-        return reason
+        return reason, ""
     if isinstance(reason, RaftKVError):
-        return reason.message
+        return reason.message, causes.cause_of(reason)
     if isinstance(reason, TimeoutError):
-        return "timed out"
+        return "timed out", causes.TIMED_OUT
     text = str(reason) or type(reason).__name__
     if "alert certificate required" in text:
-        return "the member requires a client certificate"
+        return "the member requires a client certificate", causes.NEEDS_CLIENT_CERTIFICATE
     if (said := getattr(reason, "verify_message", "")) or type(reason).__module__ == "ssl":
-        return f"no TLS: {(said or _without_numbers(text)).lower()}"
-    if isinstance(reason, OSError):
-        # Take the first error number from the text. asyncio adds a prefix, and joins the errors of all addresses of a
-        # host name, as in "Multiple exceptions: [Errno 111] ...".
-        number = text.partition("[Errno ")[2].partition("]")[0]
-        return os.strerror(int(number)).lower() if number.isdecimal() else (reason.strerror or text).lower()
-    return text
+        text = (said or _without_numbers(text)).lower()
+        found = (cause for words, cause in _CAUSE_OF_TLS_WORDS.items() if words in text)
+        return f"no TLS: {text}", next(found, causes.CERTIFICATE_UNTRUSTED)
+    if not isinstance(reason, OSError):
+        return text, ""
+    if type(reason).__name__ == "gaierror":  # Its numbers are not those of `errno`.
+        return (reason.strerror or text).lower(), causes.UNKNOWN_HOST
+    # Take the first error number from the text. asyncio adds a prefix, and joins the errors of all addresses of a host
+    # name, as in "Multiple exceptions: [Errno 111] ...".
+    number = text.partition("[Errno ")[2].partition("]")[0]
+    if number.isdecimal():
+        return os.strerror(int(number)).lower(), _CAUSE_OF_ERRNO.get(int(number), "")
+    return (reason.strerror or text).lower(), ""
 
 
 def _without_numbers(text: str) -> str:
@@ -273,7 +311,7 @@ def is_cut_short(error: RaftKVError, now: float, deadline: float) -> bool:
 
 def is_starting_here(address: str, error: RaftKVError) -> bool:
     """Whether a local port has timed out, as it does while `raftkv dev` has opened its ports but does not serve yet."""
-    return address.startswith(("127.", "localhost:", "[::1]:")) and error.message == _reason(TimeoutError())
+    return address.startswith(("127.", "localhost:", "[::1]:")) and causes.cause_of(error) == causes.TIMED_OUT
 
 
 def had_no_leader(error: RaftKVError) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, Final, Mapping
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.common.units import NO_NODE
 from raftkv.errors import RaftKVError
+from raftkv.wire import causes
 
 UNREACHABLE: Final = "unreachable"
 
@@ -58,6 +59,7 @@ class StatusCollector:
             self._failed[address] = reply
             return
         row = {**_UNKNOWN, "errors": [], "endpoint": address, **reply}
+        row["causes"] = causes.causes_of_row(row)
         self._rows.setdefault(int(row["id"]), row)
 
     def rows(self) -> list[dict[str, Any]]:
@@ -82,7 +84,7 @@ class StatusCollector:
         if len(missing) == 1 and len(silent) == 1:
             # Exactly one member and one endpoint are silent, so assume that the endpoint is that member's.
             address, error = silent.popitem()
-            rows[-1]["endpoint"], rows[-1]["errors"] = address, [error.message]
+            rows[-1] = _unreachable(missing[0].id, missing[0].name, address, error)
         rows.sort(key=lambda row: (str(row["name"]), int(row["id"])))
         rows += [
             _unreachable(NO_NODE, "", address, error)
@@ -93,5 +95,6 @@ class StatusCollector:
 
 
 def _unreachable(member_id: int, name: str, address: str, error: RaftKVError | None) -> dict[str, Any]:
-    errors = ["no address is known" if error is None else error.message]
-    return {**_UNKNOWN, "id": member_id, "name": name, "endpoint": address, "errors": errors}
+    text = "no address is known" if error is None else error.message
+    cause = causes.NO_ADDRESS if error is None else causes.causes_of_call(error)[0]  # Only one address was asked.
+    return {**_UNKNOWN, "id": member_id, "name": name, "endpoint": address, "errors": [text], "causes": [cause]}

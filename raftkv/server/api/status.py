@@ -23,6 +23,7 @@ from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.server.store.store import Store
 from raftkv.wire import builders
 from raftkv.wire.alarms import CORRUPT
+from raftkv.wire.causes import OVER_QUOTA, status_code
 from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
 
@@ -203,11 +204,13 @@ class MemberStatusView:
         # the details explain why it has no leader.
         if no_store is not NoStore.FOUNDING or self.knows_leader:
             errors = list(dict.fromkeys(map(_without_details, errors)))
-        return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
+        public = {name: value for name, value in status.items() if name in PUBLIC_FIELDS}
+        return public | {"errors": errors, "causes": list(map(status_code, errors))}
 
     def _full_status(self) -> dict[str, Any]:
         raft, store = self._raft, self._storage.store
         hint = self._service.leader_hint()
+        errors, over_quota = self.errors(), self._quota_error()
         return {
             "name": self._member.membership.name,
             "id": raft.node_id,
@@ -239,7 +242,8 @@ class MemberStatusView:
             "cluster_id": f"{self._cluster_id:x}",
             "cluster_name": self._member.cluster_name,
             "peers": self._peers(),
-            "errors": self.errors(),
+            "errors": errors,
+            "causes": [OVER_QUOTA if error == over_quota else status_code(error) for error in errors],
         }
 
     def _peers(self) -> list[dict[str, Any]]:
@@ -346,16 +350,20 @@ class MemberStatusView:
         for port, tls in self._member.tls.items():
             if tls.reload_error:
                 found.append(f"certificate_unused: the {port} port keeps its old certificates: {tls.reload_error}")
-        cluster = self._storage.store.cluster
-        has_store = self._service.no_store is None
-        if has_store and (over := sorted(map(cluster.name_of, cluster.over_quota()))):
-            found.append(f"no_space: over the quota: {', '.join(over)}")
-        if has_store and (alarms := cluster.operator_alarms()):
+        if over_quota := self._quota_error():
+            found.append(over_quota)
+        if self._service.no_store is None and (alarms := self._storage.store.cluster.operator_alarms()):
             raised = [f"{'corrupt' if kind == CORRUPT else 'no_space'} of {number:x}" for number, kind in alarms]
             found.append(f"alarm: raised by an operator: {', '.join(sorted(raised))}")
         if self._raft.leader == NO_NODE:
             found.append("no_leader" if self._raft.has_quorum_contact() else "no_quorum")
         return found
+
+    def _quota_error(self) -> str:
+        """The error that names the members whose store is over its quota; empty if there are none."""
+        cluster = self._storage.store.cluster
+        over = sorted(map(cluster.name_of, cluster.over_quota())) if self._service.no_store is None else []
+        return f"no_space: over the quota: {', '.join(over)}" if over else ""
 
     def _own_errors(self) -> list[str]:
         """Errors of this member itself, without alarms and the lack of a leader."""

@@ -115,7 +115,7 @@ def read_address(raw: Any) -> str:
     try:
         host, port = split_address(raw.strip())
     except ConfigError as error:
-        raise ValueError(error.message.partition(", is ")[0]) from None
+        raise ValueError(error.details["rule"]) from None
     if port == 0:
         raise ValueError("must have a port from 1 to 65535")
     return join_address(host, port)

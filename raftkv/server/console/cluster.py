@@ -69,7 +69,14 @@ def _status_row(member: Json, report: MemberReport, leader: NodeId) -> Json:
     """The member's row of `raftkv status`."""
     row = {"name": member["name"], "id": member["id"], "endpoint": member["address"], "version": member["version"]}
     if not report.is_reachable:
-        return {**row, "role": UNREACHABLE, "errors": [report.error], "commit_index": 0, "applied_index": 0}
+        return {
+            **row,
+            "role": UNREACHABLE,
+            "errors": [report.error],
+            "causes": [UNREACHABLE],
+            "commit_index": 0,
+            "applied_index": 0,
+        }
     if report.figures:
         return {**row, **report.figures["status"]}
     role = "leader" if member["id"] == leader else "learner" if member["learner"] else "follower"

@@ -12,6 +12,7 @@ from typing import Callable, Final
 from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Overloaded
 from raftkv.server.host.control_group import GroupMemory, read_memory, read_memory_used
+from raftkv.wire import causes
 
 RESERVE_BYTES_MIN: Final = 16 * MIB
 RESERVE_BYTES_MAX: Final = 64 * MIB
@@ -84,6 +85,7 @@ class MemoryCheck:
         if left_bytes < reserve_bytes:
             self.shortage = Overloaded(
                 "this member is short of memory: "
-                f"{left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)"
+                f"{left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)",
+                details={"cause": causes.SHORT_OF_MEMORY},
             )
         return was_short != (self.shortage is not None)

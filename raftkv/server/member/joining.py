@@ -43,11 +43,11 @@ from raftkv.server.config.tls import client_tls
 from raftkv.server.storage import json_files
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership, load_membership, save_membership
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import data_error
 from raftkv.server.transport.addresses import split_address
-from raftkv.wire import builders
+from raftkv.wire import builders, causes
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, SECOND_CLUSTER, hello_options
+from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
 
 log = logging.getLogger("raftkv.joining")
 
@@ -91,7 +91,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
         log.warning("this member was removed and added again: it deletes its old data")
         forget_membership(directory, membership)
     elif not directory.is_new():
-        raise Corruption(f"{path} has a log but no member.json: {REPLACE_MEMBER}")
+        raise data_error(Corruption, f"{path} has a log but no member.json")
     elif not config.join or (not joining and config.name in config.initial_cluster and not await _find_cluster(config)):
         membership = found(config)
         save_membership(path, membership)
@@ -286,7 +286,7 @@ async def probe(address: str, config: DaemonConfig, command: Command | None = No
 
 def is_second_cluster(answer: Answer) -> bool:
     """Whether the answer says that its sender has found a second cluster with the same name (second_cluster.py)."""
-    return answer[0] != OK and error_of(answer).message.startswith(SECOND_CLUSTER)
+    return answer[0] != OK and causes.cause_of(error_of(answer)) == causes.SECOND_CLUSTER
 
 
 async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:

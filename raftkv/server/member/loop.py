@@ -30,7 +30,7 @@ from raftkv.server.storage.journal import WalJournal
 from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.support.histograms import Counters
 from raftkv.server.support.logs import LogLimiter
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import without_repair
 from raftkv.server.transport.frames import Forward, ForwardAnswer
 from raftkv.server.transport.peers import PeerTransport
 
@@ -291,7 +291,7 @@ class ReplicaLoop:
         self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
         # The error text may advise the operator to replace this member. That advice is not logged here, because the
         # member may still repair itself. If the repair fails, main.py prints the advice.
-        cause = str(error).partition(f": {REPLACE_MEMBER}")[0]
+        cause = without_repair(error)
         log.critical("fatal, this member stops: %s", cause, exc_info=None if isinstance(error, RaftKVError) else error)
         if not self.failed.done():
             self.failed.set_result(error)

@@ -18,7 +18,7 @@ from raftkv.server.raft.config import SavedState
 from raftkv.server.raft.configurations import decode_configuration, encode_configuration
 from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
 from raftkv.server.store.store import Store
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import REPLACE_MEMBER, data_error
 from raftkv.server.wal import damage
 from raftkv.server.wal.frame import Identity
 from raftkv.server.wal.recovery import LogFiles, Recovered, contents
@@ -67,7 +67,7 @@ def open_state(
     is_alone = _is_only_voter(identity, configuration, recovered)
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
-        raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
+        raise data_error(Corruption, store_damage or missing, _NO_OTHER_STORE if is_alone else REPLACE_MEMBER)
     # Judge the loss of entries by the store's applied index, not by the start index of the repaired log.
     # `damage.remains` above used the applied index for the same check, and the two results must agree.
     may_lose_entries = recovered.damage is not None and not damage.loses_nothing(files, store.applied_index)

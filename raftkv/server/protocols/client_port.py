@@ -27,6 +27,7 @@ from raftkv.server.support.logs import LogLimiter
 from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.listening import accept_all, bound_address, inherited_socket, listen
 from raftkv.server.transport.tls import TlsContexts, TlsHandshakes
+from raftkv.wire import causes
 from raftkv.wire.commands import failure
 from raftkv.wire.http2 import frames
 from raftkv.wire.protocol import PREFACE, new_packer
@@ -222,7 +223,8 @@ class ClientPort:
         """The error for a client that is refused because of the connection limit or a memory shortage."""
         return self.shortage() or Overloaded(
             f"this member has {len(self._transports)} client connections, "
-            "as many as client_connections_max and its open files allow: use another member"
+            "as many as client_connections_max and its open files allow: use another member",
+            details={"cause": causes.TOO_MANY_CONNECTIONS},
         )
 
     def note_unrecognized(self, why: str, remote: str) -> None:

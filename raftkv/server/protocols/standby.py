@@ -22,9 +22,9 @@ TLS_RELOAD_SECONDS: Final = 0.5
 class Standby:
     """Listens on the client port and on the port for health checks during its `async with` block."""
 
-    def __init__(self, config: DaemonConfig, tls: TlsContexts | None, reason: str) -> None:
-        """`tls` is used for the client port only."""
-        self._reason = reason
+    def __init__(self, config: DaemonConfig, tls: TlsContexts | None, cause: str, reason: str) -> None:
+        """`tls` is used for the client port only. `cause` is from wire/causes.py, and `reason` is its message."""
+        self._cause, self._reason = cause, reason
         self._config = config
         self._tls = tls
         self._ports = {config.listen: self._new_port(self._tls)}
@@ -32,8 +32,9 @@ class Standby:
             self._ports[config.listen_metrics] = self._new_port(None)
         self._reload: asyncio.TimerHandle | None = None
 
-    def say(self, reason: str) -> None:
+    def say(self, cause: str, reason: str) -> None:
         """Refuse requests with this reason from now on, and report it to systemd."""
+        self._cause = cause
         if reason != self._reason:
             self._reason = reason
             # READY=1 is sent although no member runs yet, because `systemctl start` would otherwise keep blocking.
@@ -56,7 +57,7 @@ class Standby:
 
     def _new_port(self, tls: TlsContexts | None) -> ClientPort:
         port = ClientPort(
-            lambda: refuse(NATIVE, Unreachable(self._reason)),
+            lambda: refuse(NATIVE, Unreachable(self._reason, details={"cause": self._cause})),
             build_standby_server(lambda: self._reason, BrowserPolicy.of(self._config)),
             self._config.limits,
             tls=tls,

@@ -21,7 +21,7 @@ from raftkv.server.raft.messages import (
 from raftkv.server.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from raftkv.server.raft.quorum import joint_value
 from raftkv.server.raft.state import NO_DIGEST, State
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import data_error
 
 # The leader's side: sending entries and committing them.
 
@@ -343,9 +343,10 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     state.follow(message.source)
     if message.commit_index > state.log.last_index:
         # A heartbeat's commit index never exceeds what this member has acknowledged (3.5), so entries were lost here.
-        raise Corruption(
+        raise data_error(
+            Corruption,
             f"this member had acknowledged entry {message.commit_index}, but its log ends at {state.log.last_index}."
-            f" Its data is an older copy, or its disk has lost writes: {REPLACE_MEMBER}"
+            " Its data is an older copy, or its disk has lost writes",
         )
     state.commit_to(message.commit_index)
     if message.digest_index:

@@ -17,7 +17,7 @@ from raftkv.errors import Diverged
 from raftkv.server.raft.effects import PeerDigest
 from raftkv.server.raft.messages import Configuration
 from raftkv.server.raft.quorum import has_quorum
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import data_error
 
 # The leader keeps this many digest reports per member: 1.5 seconds' worth, so that lagging members can be compared.
 REPORTS_KEPT_MAX: Final = 16
@@ -192,10 +192,12 @@ class Digests:
         if own is None:
             return  # The digest at this index is no longer kept. The leader will announce a newer one.
         if own != agreed_digest:
-            raise Diverged(
+            raise data_error(
+                Diverged,
                 f"the store of this member has diverged: its digest at index {index} is {own:08x}, that of a quorum is"
-                f" {agreed_digest:08x}; its data on disk is wrong, and a restart does not help:"
-                f" {REPLACE_MEMBER}",
-                details={"index": index, "digest": own, "agreed_digest": agreed_digest},
+                f" {agreed_digest:08x}; its data on disk is wrong, and a restart does not help",
+                index=index,
+                digest=own,
+                agreed_digest=agreed_digest,
             )
         self.agreed_index = max(self.agreed_index, index)

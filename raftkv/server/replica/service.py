@@ -53,6 +53,7 @@ from raftkv.server.replica.watch_service import BARRIER, WatchService
 from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
 from raftkv.server.replica.writers import Writers
 from raftkv.server.store.auth.access import Access
+from raftkv.wire import causes
 from raftkv.wire.commands import (
     FAILED,
     OK,
@@ -159,7 +160,10 @@ class VersionGate:
     def _refusal_of(self, operation: int) -> Unsupported | None:
         since = self._since.get(operation)
         if since is None:
-            return Unsupported(f"operation {operation} is not known to the leader: upgrade every member")
+            return Unsupported(
+                f"operation {operation} is not known to the leader: upgrade every member",
+                details={"cause": causes.UNKNOWN_OPERATION},
+            )
         behind = []
         for member in self._state_machine.store.members():
             version = read_version(member["version"])

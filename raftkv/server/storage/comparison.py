@@ -24,7 +24,7 @@ from raftkv.server.storage.storage import StoreDriver
 from raftkv.server.store.mvcc.hashing import FIRST_EVENTS, FIRST_KEYS, after_compaction
 from raftkv.server.store.store import Store
 from raftkv.server.support.logs import LogLimiter
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import data_error
 
 log = logging.getLogger("raftkv.agreement")
 
@@ -146,10 +146,10 @@ class Comparison:
         )
         walk.times = walk.times + 1 if is_outvoted else 0
         if walk.times == TIMES:
-            raise Diverged(
-                f"the store of this member has diverged: a quorum has other content at revision {revision}:"
-                f" {REPLACE_MEMBER}",
-                details={"revision": revision},
+            raise data_error(
+                Diverged,
+                f"the store of this member has diverged: a quorum has other content at revision {revision}",
+                revision=revision,
             )
         if is_outvoted:
             return

@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from raftkv.wire.causes import cause_of_note
+
 FOLDER: Final = "damaged"
 NAME: Final = "found"
 LINES_MAX: Final = 100
@@ -38,7 +40,7 @@ def read(directory: Path) -> list[str]:
         return []
 
 
-def recent(directory: Path, word: str) -> int:
-    """Count the lines in `damaged/found` that are from the last 24 hours and contain `word`."""
+def recent(directory: Path, cause: str) -> int:
+    """Count the lines in `damaged/found` that are from the last 24 hours and have this cause."""
     since = time.strftime(_TIME, time.gmtime(time.time() - DAY_S))
-    return sum(line > since and word in line for line in read(directory))
+    return sum(line > since and cause_of_note(line) == cause for line in read(directory))

@@ -24,7 +24,7 @@ from raftkv.server.storage import json_files
 from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.member_file import Membership
 from raftkv.server.storage.replacement import finish_replacement
-from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair
+from raftkv.server.support.repairs import REPLACE_MEMBER, data_error, with_repair
 from raftkv.server.wal import vote
 from raftkv.server.wal.disk import Disk, RealDisk
 from raftkv.server.wal.frame import Identity
@@ -32,6 +32,7 @@ from raftkv.server.wal.preallocation import is_full
 from raftkv.server.wal.recovery import LogFiles
 from raftkv.server.wal.segment import ADVICE
 from raftkv.server.wal.wal import Wal
+from raftkv.wire.causes import LOG_DAMAGED
 
 log = logging.getLogger("raftkv")
 
@@ -100,10 +101,8 @@ class DataDirectory:
         if Wal.exists(disk, str(self.wal_path)):
             return False
         if any(entry.name != "lost+found" for entry in self.store_path.iterdir()):
-            raise Corruption(
-                f"{self.store_path} holds a store, but {self.wal_path} no log: {ADVICE}",
-                details={"file": str(self.wal_path), "offset": 0, "advice": ADVICE},
-            )
+            found = f"{self.store_path} holds a store, but {self.wal_path} no log"
+            raise data_error(Corruption, found, ADVICE, file=str(self.wal_path), offset=0, cause=LOG_DAMAGED)
         return True
 
     def check_identity(self, stored: Identity, *, cluster_name: str, name: str, node_id: NodeId | None = None) -> None:

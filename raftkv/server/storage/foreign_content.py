@@ -13,6 +13,7 @@ from raftkv.common.printable import printable
 from raftkv.errors import ConfigError
 from raftkv.server.storage.damage_notes import FOLDER
 from raftkv.server.storage.replacement import BUILDING_NAME, ENTRIES
+from raftkv.server.support.repairs import data_error
 
 # The prefix of the backup that a member saves when it loses its files (server/lost_directory.py).
 RESCUED_PREFIX: Final = "rescued-"
@@ -59,33 +60,33 @@ def check_no_foreign_content(path: Path) -> None:
     if any(_matches(entry, _OF_A_MEMBER) for entry in entries):
         return
     if rescued := [entry for entry in entries if _matches(entry, (f"{RESCUED_PREFIX}*.rkv",))]:
-        raise ConfigError(
-            f"the files of the member in {path} were deleted while it ran, and it saved its data in {rescued[-1]}; if a"
-            " majority of the cluster still has its data, move this file away, "
-            "otherwise restore it with `raftkv snapshot restore --replace`"
+        raise _refusal(
+            f"the files of the member in {path} were deleted while it ran, and it saved its data in {rescued[-1]}",
+            "if a majority of the cluster still has its data, move this file away, "
+            "otherwise restore it with `raftkv snapshot restore --replace`",
         )
     if path / BUILDING_NAME in entries:
-        raise ConfigError(
-            f"a restore into {path} has not finished, so the directory has no data; run `raftkv snapshot restore` "
-            f"again, or delete {path / BUILDING_NAME} to start without that data"
+        raise _refusal(
+            f"a restore into {path} has not finished, so the directory has no data",
+            f"run `raftkv snapshot restore` again, or delete {path / BUILDING_NAME} to start without that data",
         )
     foreign = [entry for entry in entries if not _matches(entry, _OWN) and not _is_harmless(entry, DEPTH_MAX)]
     if etcd := next(filter(None, map(_etcd_data_in, foreign)), None):
-        raise ConfigError(
-            printable(
-                f"the data directory {path} has the data of etcd ({etcd.relative_to(path)}/), on which raftkv does not "
-                f"run; convert it into another --data-dir with `raftkv snapshot restore {etcd / 'snap' / 'db'}`"
-            )
+        raise _refusal(
+            f"the data directory {path} has the data of etcd ({etcd.relative_to(path)}/), on which raftkv does not run",
+            f"convert it into another --data-dir with `raftkv snapshot restore {etcd / 'snap' / 'db'}`",
         )
     if foreign:
         names = [entry.name for entry in foreign[:NAMES_SHOWN_MAX]]
         more = f" and {len(foreign) - len(names)} more" if len(foreign) > len(names) else ""
-        raise ConfigError(
-            printable(
-                f"the data directory {path} has no member's data, but is not empty: it has {', '.join(names)}{more}"
-            )
-            + "; choose an empty --data-dir, or move these away"
+        raise _refusal(
+            f"the data directory {path} has no member's data, but is not empty: it has {', '.join(names)}{more}",
+            "choose an empty --data-dir, or move these away",
         )
+
+
+def _refusal(found: str, repair: str) -> ConfigError:
+    return data_error(ConfigError, printable(found), printable(repair), "; ")
 
 
 def _matches(entry: Path, patterns: tuple[str, ...]) -> bool:

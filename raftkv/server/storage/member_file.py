@@ -15,7 +15,7 @@ from raftkv.common.units import NodeId
 from raftkv.errors import Corruption, Overloaded
 from raftkv.server.raft.messages import Configuration
 from raftkv.server.storage import json_files
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import data_error
 
 _POSITIVE_63_BITS = (1 << 63) - 1
 # The file is in `store/`, so that a restore or recovery moves it into place together with the new store.
@@ -78,7 +78,7 @@ def load_membership(directory: Path) -> Membership | None:
     except FileNotFoundError:
         return None
     except (ValueError, TypeError) as error:
-        raise Corruption(f"{path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
+        raise data_error(Corruption, f"{path}: cannot be read ({error})") from error
 
 
 def save_membership(directory: Path, membership: Membership) -> None:
@@ -113,7 +113,7 @@ class Incarnations:
         except FileNotFoundError:
             pass
         except ValueError as error:
-            raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
+            raise data_error(Corruption, f"{self._path}: cannot be read ({error})") from error
 
     def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
         """Return the incarnation (data directory id) that a peer had at its first connection. Save that of a new peer.

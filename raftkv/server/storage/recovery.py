@@ -39,7 +39,7 @@ from raftkv.server.store.meta import Predecessor, load_cluster, load_state
 from raftkv.server.store.new_cluster import lineage, reset_to_new_cluster
 from raftkv.server.store.snapshot import write
 from raftkv.server.store.store import Store
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import without_repair
 from raftkv.server.wal import damage
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.frame import Identity
@@ -176,7 +176,7 @@ def _open_keyspace(directory: DataDirectory, limits: Limits) -> LmdbKeyspace:
     except Corruption as error:
         # Cut the advice to replace the member from the message. Replacing a member needs a majority, and a cluster that
         # is being recovered has none.
-        found = error.message.partition(f": {REPLACE_MEMBER}")[0]
+        found = without_repair(error)
         message = f"{found}, so this member has lost its store: {OTHER_SOURCES}"
         if (sums := Path(f"{directory.store_file}{SUMS_SUFFIX}")).exists():
             message += (

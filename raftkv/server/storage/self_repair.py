@@ -27,10 +27,11 @@ from raftkv.server.store.keyspace.keyspace import META, TABLE_NAMES
 from raftkv.server.store.keyspace.lock_file import remove_lock_file
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, FindValue, PageSums, remove_sums
 from raftkv.server.store.meta import STATE_KEY, unpack_state
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import without_repair
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.recovery import LogFiles, Recovered, contents, read_log
 from raftkv.server.wal.segment import DAMAGED_SUFFIX
+from raftkv.wire.causes import STORE_DIVERGED
 
 log = logging.getLogger("raftkv.repair")
 
@@ -61,13 +62,13 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
     if repaired_pages:
         note(path, f"a bit of {directory.store_file} had flipped, in {repaired_pages} pages")
         return True
-    if is_diverged and recent(path, "diverged") >= DIVERGENCES_PER_DAY_MAX:
+    if is_diverged and recent(path, STORE_DIVERGED) >= DIVERGENCES_PER_DAY_MAX:
         log.error("it has diverged %d times in a day: keep its data, and report a bug", DIVERGENCES_PER_DAY_MAX)
         return False
     if _attempts(path) >= ATTEMPTS_MAX:
         log.error("the store was damaged again before this member was ready: the disk is failing")
         return False
-    found = str(error).partition(f": {REPLACE_MEMBER}")[0]
+    found = without_repair(error)
     # Each start finds the same damage until it is repaired, so the damage may already be recorded.
     is_new = not is_noted(path, found)
     if is_new or is_diverged:

@@ -3,7 +3,11 @@
 import errno
 import os
 import pwd
-from typing import Final
+from typing import Final, TypeVar
+
+from raftkv.errors import RaftKVError
+
+E = TypeVar("E", bound=RaftKVError)
 
 # The operator is told to check the other members first, because this directory may hold the last copy of the data.
 REPLACE_MEMBER: Final = (
@@ -12,6 +16,16 @@ REPLACE_MEMBER: Final = (
 )
 
 DISK_FULL: Final = "the disk is full: free space on it"
+
+
+def data_error(kind: type[E], found: str, repair: str = REPLACE_MEMBER, separator: str = ": ", **details: object) -> E:
+    """An error about a data directory. Its details have what was found and the advice separately."""
+    return kind(f"{found}{separator}{repair}", details={**details, "found": found, "repair": repair})
+
+
+def without_repair(error: BaseException) -> str:
+    """What an error has found, for a caller that gives its own advice."""
+    return str(error.details.get("found", error) if isinstance(error, RaftKVError) else error)
 
 
 def with_repair(error: Exception) -> str:

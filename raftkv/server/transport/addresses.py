@@ -21,20 +21,24 @@ def split_address(text: str) -> tuple[str, int]:
     """Host and port of "host:port" or "[::1]:port". Raises ConfigError."""
     host, colon, port_text = text.rpartition(":")
     if not colon:
-        raise ConfigError(f'must be HOST:PORT, is "{text}"')
+        raise _malformed("must be HOST:PORT", text)
     if any(character.isspace() or character in "/@" for character in host):
-        raise ConfigError(f'must be HOST:PORT and no more, is "{text}"')
+        raise _malformed("must be HOST:PORT and no more", text)
     if not (port_text.isascii() and port_text.isdigit()) or len(port_text) > 5 or int(port_text) > PORT_MAX:
         # `--join` is easily taken for `--join-user`, whose value is NAME:PASSWORD.
         shown = without_password(text) if any(map(str.isalpha, port_text)) and not text.startswith("[") else text
-        raise ConfigError(f'must end in a port from 0 to {PORT_MAX}, is "{shown}"')
+        raise _malformed(f"must end in a port from 0 to {PORT_MAX}", shown)
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ConfigError(f'must have an IPv6 address in brackets, like [::1]:2379, is "{text}"')
+        raise _malformed("must have an IPv6 address in brackets, like [::1]:2379", text)
     if not host or "[" in host or "]" in host:
-        raise ConfigError(f'must be HOST:PORT, is "{text}"')
+        raise _malformed("must be HOST:PORT", text)
     return host, int(port_text)
+
+
+def _malformed(rule: str, text: str) -> ConfigError:
+    return ConfigError(f'{rule}, is "{text}"', details={"rule": rule})
 
 
 def join_address(host: str, port: int) -> str:

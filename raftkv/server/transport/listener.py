@@ -32,6 +32,7 @@ from raftkv.server.transport.listening import bound_address, listen
 from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.settings import LinkSettings, tune_socket
 from raftkv.server.transport.tls import TlsHandshakes
+from raftkv.wire import causes
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import PREFACE, new_packer
 
@@ -216,7 +217,10 @@ class IncomingConnection(asyncio.Protocol):
         """Tell a client, in the client protocol, that it has connected to the peer port by mistake."""
         assert self._transport is not None, "data comes from open connections"
         name = self._owner.identity.name
-        error = InvalidRequest(f"this is the peer port of {name}: use its client port, by default 2379")
+        error = InvalidRequest(
+            f"this is the peer port of {name}: use its client port, by default 2379",
+            details={"cause": causes.PEER_PORT},
+        )
         self._listener.log_refusal(self._remote_host(), f"a client from {self._remote_host()} needs the client port")
         self._disarm()
         self._transport.write(new_packer().pack((0, failure(error))))

@@ -15,8 +15,9 @@ from typing import Final
 
 from raftkv.common.units import Index
 from raftkv.errors import Corruption
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import REPLACE_MEMBER, data_error
 from raftkv.server.wal.frame import MARK_BYTES, padded
+from raftkv.wire.causes import LOG_DAMAGED
 
 NEXT_NAME: Final = "next.tmp"
 PROBE_NAME: Final = "probe.tmp"  # This file is created and deleted at once, to test for free disk space.
@@ -59,4 +60,4 @@ def corruption(path: str, offset: int, what: str) -> Corruption:
     The error's `details["found"]` is the same message without the advice on what to do.
     """
     found = f"the log file {path} is damaged at byte {offset} ({what})"
-    return Corruption(f"{found}; {ADVICE}", details={"file": path, "offset": offset, "advice": ADVICE, "found": found})
+    return data_error(Corruption, found, ADVICE, "; ", file=path, offset=offset, cause=LOG_DAMAGED)

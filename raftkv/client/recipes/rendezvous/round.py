@@ -24,6 +24,7 @@ from raftkv.client.recipes.base.waiting import check_seconds
 from raftkv.client.sansio.txn import Compare, CreateRevision, Get, Operation, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, PermissionDenied, RaftKVError
+from raftkv.wire import causes
 
 PREFIX: Final = b"rdzv/"
 CLOSED_PREFIX: Final = b"rdzv-closed/"
@@ -262,6 +263,6 @@ def round_ended(reason: str = "", *, may_have_happened: bool = False) -> LockLos
     """Make the error for a round that was closed with `reason`, or that has expired if `reason` is empty."""
     return LockLost(
         f"the round has ended: {reason or 'its lease has expired'}",
-        details={REASON: reason} if reason else None,
+        details={REASON: reason} if reason else {"cause": causes.ROUND_EXPIRED},
         may_have_happened=may_have_happened,
     )

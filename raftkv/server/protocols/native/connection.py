@@ -36,6 +36,7 @@ from raftkv.server.store.watch.waits import WaitAnswer
 from raftkv.server.transport.addresses import remote_address, remote_host
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import names_of
+from raftkv.wire import causes
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     GET,
@@ -540,7 +541,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._watches.caller, self._watches.limits = self._caller, self._limits
             self._watches.receive(request_id, timeout_ms, command)
         else:
-            self._answer_now(request_id, failure(Unsupported(f"operation {operation} is not known here")))
+            text = f"operation {operation} is not known here"
+            self._answer_now(request_id, failure(Unsupported(text, details={"cause": causes.UNKNOWN_OPERATION})))
 
     def _is_lost(self) -> bool:
         return self._transport is None
@@ -642,7 +644,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if wanted is not None and wanted != self._api.cluster_name:
             error = ClusterMismatch(
                 f"the client wants cluster {wanted!r}, this is {self._api.cluster_name!r}",
-                details={"wanted": str(wanted), "actual": self._api.cluster_name},
+                details={"cause": causes.OTHER_CLUSTER_NAME, "wanted": str(wanted), "actual": self._api.cluster_name},
             )
             self._answer_now(request_id, failure(error))
             self._close()

@@ -46,7 +46,7 @@ from raftkv.server.store.keyspace.lmdb_pages import (
 from raftkv.server.store.keyspace.lock_file import remove_lock_file
 from raftkv.server.support.checksums import crc32
 from raftkv.server.support.flipped_bits import find, flip
-from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.support.repairs import REPLACE_MEMBER, data_error
 
 log = logging.getLogger("raftkv.storage")
 
@@ -533,7 +533,7 @@ def remove_sums(store_path: str) -> None:
 
 def damage(path: str, what: str, offset: int | None = None) -> Corruption:
     """The error for a damaged store file."""
-    details: dict[str, object] = {"file": path}
+    error = data_error(Corruption, f"{path} is damaged ({what})", file=path)
     if offset is not None:
-        details["offset"] = offset
-    return Corruption(f"{path} is damaged ({what}): {REPLACE_MEMBER}", details=details)
+        error.details["offset"] = offset
+    return error

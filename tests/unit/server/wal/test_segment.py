@@ -25,4 +25,4 @@ def test_damage_is_one_line_with_file_offset_and_advice() -> None:
     assert "\n" not in error.message
     assert error.details["file"] == "/data/wal/x.wal"
     assert error.details["offset"] == 4096
-    assert error.details["advice"] in error.message
+    assert error.details["repair"] in error.message
