@@ -58,6 +58,7 @@ STORE_UNCHECKED: Final = "store_unchecked"
 # The lease of a rendezvous round has expired.
 ROUND_EXPIRED: Final = "round_expired"
 
+DIVERGED_LABEL: Final = "the store of this member has diverged"
 _NOTE: Final = "note"
 RELEASED_PHRASES: Final = (
     ("invalid_request", "this is the peer port", PEER_PORT),
@@ -76,7 +77,7 @@ RELEASED_PHRASES: Final = (
     ("invalid_request", "operation 69 is not known", UNKNOWN_OPERATION),  # LIMITS
     ("permission_denied", "The user has no permission for this request.", NO_KEY_PERMISSION),
     # The lines of the file `damaged/found` are plain text in all versions.
-    (_NOTE, "the store of this member has diverged", STORE_DIVERGED),
+    (_NOTE, DIVERGED_LABEL, STORE_DIVERGED),
     (_NOTE, "its store cannot be checked and is served as it is", STORE_UNCHECKED),
 )
 """An error code, a part of a message with that code, and their cause. The first match counts.

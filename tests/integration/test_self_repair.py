@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import time
 from zlib import crc32
 
@@ -66,7 +67,6 @@ def test_doctor_remembers_a_store_that_cannot_be_checked(make_cluster):
 
 
 def test_doctor_of_a_directory_remembers_a_store_that_cannot_be_checked(make_cluster):
-    """It gives the store new checksums, so that the member could not notice it any more."""
     (node,) = make_cluster(size=1).start().nodes
     node.terminate()
     doctor = ("doctor", "--data-dir", str(node.data_directory))
@@ -79,6 +79,36 @@ def test_doctor_of_a_directory_remembers_a_store_that_cannot_be_checked(make_clu
     node.start()
     node.wait_ready()
     assert b"cannot be checked" in run_raftkv("doctor", "--endpoints", node.client_endpoint).stdout
+
+
+# What has happened to a data directory, and a part of what `doctor` says about it.
+HARMS = {
+    "nothing": (lambda path: None, b"log up to index"),
+    "a temporary file": (lambda path: (path / "store" / "left.tmp").touch(), b"log up to index"),
+    "no lock file": (lambda path: (path / "LOCK").unlink(), b"log up to index"),
+    "no checksums": (lambda path: (path / "store" / "store.lmdb-sums").unlink(), b"log up to index"),
+    "damaged checksums": (lambda path: damage(path / "store" / "store.lmdb-sums", 0), b"cannot be checked"),
+    "a cut store": (lambda path: os.truncate(path / "store" / "store.lmdb", 2 * PAGE_BYTES), b"has lost its store"),
+    "no store": (lambda path: shutil.rmtree(path / "store"), b"has lost its store"),
+    "no log": (lambda path: shutil.rmtree(path / "wal"), b"no log"),
+    "an interrupted restore": (lambda path: (path / "replacement-1").mkdir(), b"was interrupted"),
+}
+
+
+def test_doctor_changes_nothing_in_a_data_directory(make_cluster, tmp_path):
+    def contents(path):
+        return {
+            file: file.is_file() and (file.stat().st_mtime_ns, crc32(file.read_bytes())) for file in path.rglob("*")
+        }
+
+    (node,) = make_cluster(size=1, environment=SMALL_LOG).start().nodes
+    node.terminate()
+    for name, (harm, said) in HARMS.items():
+        path = shutil.copytree(node.data_directory, tmp_path / name)
+        harm(path)
+        before = contents(path)
+        assert said in run_raftkv("doctor", "--data-dir", str(path)).stdout, name
+        assert contents(path) == before, name
 
 
 def test_a_recovered_member_remembers_a_store_that_cannot_be_checked(make_cluster):

@@ -5,7 +5,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Mapping
 
 from raftkv.client.results import Member
-from raftkv.client.sansio.diagnosis import KEEP_DATA, NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
+from raftkv.client.sansio.diagnosis import (
+    KEEP_DATA,
+    NOTICE,
+    PROBLEM,
+    UNCHECKED,
+    UNREACHABLE,
+    Finding,
+    diagnose,
+    is_short_of_space,
+)
 from raftkv.common.printable import printable
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv.wire import causes
@@ -178,7 +187,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         check_no_foreign_content(path)
     except ConfigError as error:
         return subject, [Finding(PROBLEM, subject, error.details["found"], error.details["repair"])], True
-    findings, membership = find_foreign_files(path), None
+    findings, membership, is_unchecked = find_foreign_files(path), None, False
     try:
         membership = load_membership(path)
         if membership is None and any(path.glob("wal/*.wal")):
@@ -194,7 +203,8 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             findings.append(Finding(PROBLEM, subject, f"{membership.name} was removed from the cluster", repair))
         else:
             Incarnations(path)  # raises Corruption if its file is damaged
-            survivor = inspect_survivor(path, DEFAULT_LIMITS)
+            survivor = inspect_survivor(path, DEFAULT_LIMITS, read_only=True)
+            is_unchecked = survivor.is_unchecked
             end = f"index {survivor.last_index} of term {survivor.last_term}"
             subject = f"{path}: {membership.name}, log up to {end}, revision {survivor.revision}"
             findings += check_log(survivor, subject)
@@ -207,18 +217,19 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     except Corruption as error:
         text = without_repair(error)
         repair = f"{REPLACE_MEMBER}. {RECOVER}"
-        if membership is not None and Wal.exists(RealDisk(), str(path / "wal")):
+        if membership is not None and (path / "wal").exists() and Wal.exists(RealDisk(), str(path / "wal")):
             repair = f"start it: it repairs itself if other members have the data. If it stops instead, {repair}"
         findings.append(Finding(PROBLEM, subject, text, repair))
     except RaftKVError as error:
         findings.append(Finding(PROBLEM, subject, error.message, ""))
     except OSError as error:
         findings.append(Finding(PROBLEM, subject, with_repair(error), ""))
-    # The notes are read last, because the inspection can add one, and puts the end of the log into `subject`.
-    findings += [
-        Finding(NOTICE, subject, f"damage was found: {line}", f"check the disk and the memory; {KEEP_DATA}")
+    notes = [
+        UNCHECKED if causes.cause_of_note(line) == causes.STORE_UNCHECKED else f"damage was found: {line}"
         for line in read_notes(path)
     ]
+    for text in dict.fromkeys([*notes, UNCHECKED] if is_unchecked else notes):
+        findings.append(Finding(NOTICE, subject, text, f"check the disk and the memory; {KEEP_DATA}"))
     return subject, findings + check_machine(path, subject), True
 
 

@@ -1,21 +1,15 @@
 """Finds the problems of a cluster in the status of its members, and says how to repair each.
 
 `raftkv doctor` and the console use it. It does no I/O. A "row" is the status of one member, as `Client.status` returns
-it.
+it. Findings follow from the causes in the rows (wire/causes.py), and a cause is listed before its symptoms. A step that
+deletes data is advised only while a healthy majority of other members has that data.
 """
 
-from typing import Any, Mapping, NamedTuple, Sequence
+from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
+from raftkv.wire import causes
 from raftkv.wire.exposures import describe_exposure
-from raftkv.wire.protocol import (
-    DIRECTORY_LOST,
-    DIRECTORY_MOVED,
-    NOT_SAVED_YET,
-    SECOND_CLUSTER,
-    UNCHECKED_STORE,
-    WAITS_TO_JOIN,
-)
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -32,12 +26,18 @@ FREE_SPACE = (
     "Before version 0.3.2, also run `raftkv compact REVISION`"
 )
 KEEP_DATA = "keep all data directories, and remove no member, until a majority of the cluster is healthy"
+UNCHECKED = "has a store that cannot be checked for earlier damage, because its checksums were unusable"
 ONE_OF_TWO = (
     "find out which cluster has the current data; stop the members of the other, move their data directories aside, and"
     " start them with --join"
 )
 
 REPAIRS = {
+    causes.OVER_QUOTA: FREE_SPACE,
+    "no_space": (
+        "free space on its disk, or raise the disk quota of its user; writes go on by themselves. "
+        'If raftkv\'s own data has filled all disks, see "Full disks" in docs/troubleshooting.md'
+    ),
     "overloaded": "raise its memory limit, or spread the clients over all members; writes go on by themselves",
     "no_snapshot": "free space on its disk for a copy of the store: the snapshot is then made by itself",
     "certificate_unused": "correct the files before that member restarts, because it then has to use them",
@@ -63,7 +63,7 @@ REPAIRS = {
         "(advertise_peer), for which their certificates must be valid (docs/tls.md)"
     ),
 }
-"""The repair for each error code with which an error in a member's status can begin."""
+"""The repair for each cause that a member can report in its status."""
 
 REPAIRS_WITH_MAJORITY = {
     "diverged": "stop that member, run `raftkv member remove NAME`, delete its data directory and start it again",
@@ -72,39 +72,44 @@ REPAIRS_WITH_MAJORITY = {
 """Repairs that delete data. They are suggested only while a healthy majority has that data."""
 REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
 
-CORRECT_NAME = "correct the name in --endpoints or in the member's advertise, or how this machine resolves names"
+NAME_CERTIFICATE = "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)"
+CORRECT_CA = "correct --cacert: it must have the CA of the member's certificate"
 CLIENT_REPAIRS = {
-    "client_connections_max": (
+    causes.TOO_MANY_CONNECTIONS: (
         "close clients of this member, or raise its limit of open files and client_connections_max"
     ),
-    "short of memory": "raise its memory limit, or spread the clients over all members",
-    "the client wants cluster": "correct --endpoints or --cluster-name (RAFTKV_CLUSTER_NAME)",
-    "belongs to cluster": "correct --endpoints: they name members of different clusters",
-    "Authentication is enabled": "log in with --user NAME (RAFTKV_USER)",
-    "Unknown user": "correct --user and --password (RAFTKV_USER, RAFTKV_PASSWORD)",
-    "this is the peer port": "correct the port in --endpoints",
-    "does it require TLS?": "use https://, with --cacert, --cert and --key as needed; the port must be a client port",
-    "a client certificate": "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)",
-    "no TLS: connection closed": (
-        "use http:// and no TLS options: the member does not use TLS, or this is not a client port"
+    causes.SHORT_OF_MEMORY: "raise its memory limit, or spread the clients over all members",
+    causes.OTHER_CLUSTER_NAME: "correct --endpoints or --cluster-name (RAFTKV_CLUSTER_NAME)",
+    causes.OTHER_CLUSTER: "correct --endpoints: they name members of different clusters",
+    "user_empty": "log in with --user NAME (RAFTKV_USER)",
+    "auth_failed": "correct --user and --password (RAFTKV_USER, RAFTKV_PASSWORD)",
+    "no_password_user": "log in with the client certificate of this user, or as another user",
+    "permission_denied": "log in as a user of this cluster, with --user NAME (RAFTKV_USER)",
+    "protocol_error": "correct --endpoints: this is not a client port that this version can use",
+    causes.PEER_PORT: "correct the port in --endpoints",
+    causes.MAY_NEED_TLS: "use https://, with --cacert, --cert and --key as needed; the port must be a client port",
+    causes.MAY_NEED_CLIENT_CERTIFICATE: NAME_CERTIFICATE,
+    causes.NEEDS_CLIENT_CERTIFICATE: NAME_CERTIFICATE,
+    causes.NO_TLS: "use http:// and no TLS options: the member does not use TLS, or this is not a client port",
+    causes.CLIENT_CERTIFICATE_REFUSED: (
+        "the member refuses this client's certificate: correct or renew --cert and --key"
     ),
-    "no TLS: wrong version": (
-        "use http:// and no TLS options: the member does not use TLS, or this is not a client port"
+    causes.CERTIFICATE_EXPIRED: "replace the member's certificate files: it reads the new ones by itself",
+    causes.CERTIFICATE_LACKS_NAME: "use a name that is in the member's certificate, or renew it with this name",
+    causes.CERTIFICATE_LACKS_ADDRESS: (
+        "use an address that is in the member's certificate, or renew it with this address"
     ),
-    " alert ": "the member refuses this client's certificate: correct or renew --cert and --key",
-    "no TLS: certificate has expired": "replace the member's certificate files: it reads the new ones by itself",
-    "no TLS: hostname mismatch": "use a name that is in the member's certificate, or renew it with this name",
-    "no TLS: ip address mismatch": "use an address that is in the member's certificate, or renew it with this address",
-    "no TLS:": "correct --cacert: it must have the CA of the member's certificate",
-    "CA file": "correct --cacert: it must have the CA of the member's certificate",
-    "name or service not known": CORRECT_NAME,
-    "name resolution": CORRECT_NAME,
+    causes.CERTIFICATE_UNTRUSTED: CORRECT_CA,
+    causes.CA_FILE_UNUSABLE: CORRECT_CA,
+    causes.UNKNOWN_HOST: (
+        "correct the name in --endpoints or in the member's advertise, or how this machine resolves names"
+    ),
 }
-"""Repairs for when this client cannot ask a member that may be healthy, by a substring of the error.
+"""Repairs for when this client cannot ask a member that may be healthy, by the cause."""
 
-The first match is used, so specific substrings come before general ones.
-"""
-
+SILENT = {causes.TIMED_OUT, causes.NO_ANSWER, causes.NO_ROUTE}
+"""These causes leave open whether the member has failed, or the network between this machine and the member."""
+WITHOUT_DIRECTORY = {causes.DIRECTORY_LOST, causes.DIRECTORY_MOVED, causes.DIRECTORY_NOT_SAVED}
 
 START_AGAIN = (
     "start it again. If it is a service: `systemctl restart raftkv`; in compose: `docker compose up -d`; "
@@ -139,14 +144,19 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
     has_majority = _has_healthy_majority(rows, members)
     # Remove duplicates: every member of a younger cluster reports the same older cluster.
     errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
+    hidden = _hidden_members(rows, members)
+    outage = _quorum(rows, members)
     return [
-        *_quorum(rows, members),
-        *_unreachable_members(rows, members, has_majority),
         *_clusters(answering),
+        *outage,
+        *_partial_view(hidden),
+        *_unreachable_members([row for row in rows if row not in hidden], members, has_majority),
         *errors,
+        *([] if outage else _election(answering)),
         *_cut_off(answering, members),
         *_lag(answering),
         *(finding for row in answering for finding in _resources(row)),
+        *_damage_found(rows, members),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *_near_limits(answering),
         *_membership(members, answering, has_majority),
@@ -157,27 +167,66 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
     ]
 
 
-def _codes(row: Mapping[str, Any]) -> set[str]:
-    return {str(error).partition(":")[0] for error in row["errors"]}
+def _causes(row: Mapping[str, Any]) -> set[str]:
+    return set(causes.causes_of_row(row))
 
 
-def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
-    """Whether a majority of the voters answers with intact data and a leader, and nothing suggests a second cluster.
+def _subject(row: Mapping[str, Any]) -> str:
+    return str(row["name"] or row["endpoint"])
 
-    Only then is it safe to advise deleting the data of another member.
-    """
-    answering = [row for row in rows if row["role"] != UNREACHABLE]
-    has_rival = any(_codes(row) & {"older_data", "second_cluster"} for row in answering) or any(
-        "belongs to cluster" in str(error) or SECOND_CLUSTER in str(error) for row in rows for error in row["errors"]
-    )
-    if has_rival or _clusters(answering) or not _has_leader(answering):
-        return False
+
+def _reason(row: Mapping[str, Any]) -> str:
+    return "; ".join(map(str, row["errors"]))
+
+
+def _is_majority(ids: set[int], rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
     # Without the member table, every member that the others have named counts as a voter.
     voters = {member.id for member in members if member.voter} or {
         row["id"] for row in rows if row["id"] and row["role"] != "learner"
     }
-    healthy = {row["id"] for row in answering if not _codes(row) & {"no_leader", "no_quorum", "repairing", "founding"}}
-    return len(voters & healthy) > len(voters) // 2
+    return len(voters & ids) > len(voters) // 2
+
+
+def _has_healthy_majority(
+    rows: Sequence[Mapping[str, Any]], members: Sequence[Member], besides: Collection[int] = ()
+) -> bool:
+    """Whether a majority of the voters answers with intact data and a leader, and nothing suggests a second cluster.
+
+    Only then is it safe to advise deleting the data of another member. The members in `besides` do not count.
+    """
+    answering = [row for row in rows if row["role"] != UNREACHABLE]
+    has_rival = any(_causes(row) & {"older_data", causes.SECOND_CLUSTER, causes.OTHER_CLUSTER} for row in rows)
+    if has_rival or _clusters(answering) or not _has_leader(answering):
+        return False
+    unhealthy = {"no_leader", "no_quorum", "repairing", "founding"}
+    healthy = {row["id"] for row in answering if not (row.get("lacks") or _causes(row) & unhealthy)}
+    return _is_majority(healthy.difference(besides), rows, members)
+
+
+def _hidden_members(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Mapping[str, Any]]:
+    """The members that only this machine seems unable to reach, as behind a tunnel or a firewall.
+
+    A leader steps down without a quorum, and a follower forgets a silent leader. So if a leader is known although it or
+    a majority does not answer here, the silence of a member says nothing about that member.
+    """
+    answering = [row for row in rows if row["role"] != UNREACHABLE]
+    sees_leader = any(row["role"] == "leader" for row in answering)
+    if not _has_leader(answering) or (sees_leader and _is_majority({row["id"] for row in answering}, rows, members)):
+        return []
+    silent = [row for row in rows if row["id"] and _causes(row) & {*SILENT, causes.UNKNOWN_HOST}]
+    # If the other members cannot connect to one either, that is evidence against it.
+    return [row for row in silent if not _links(rows, row["id"]).error]
+
+
+def _partial_view(hidden: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    if not hidden:
+        return []
+    listed = ", ".join(f"{row['name']} at {row['endpoint']} ({_reason(row)})" for row in hidden)
+    repair = (
+        "these members were not checked. Name addresses in --endpoints at which this machine reaches them, or run "
+        "`raftkv doctor` in their network. If it should reach these addresses, check the firewall and their advertise"
+    )
+    return [Finding(PROBLEM, "cluster", f"has a leader and a quorum, but this machine cannot reach {listed}", repair)]
 
 
 def _links(rows: Sequence[Mapping[str, Any]], member_id: int) -> _Links:
@@ -205,65 +254,68 @@ def _unreachable_members(
     rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool
 ) -> list[Finding]:
     """Findings for the members and endpoints that did not return a status."""
-    # A member's client address is recorded once it follows a leader, so a member without one may still be running. If
-    # such a founding member has data, that data belongs to an older cluster. Added members that have not reported yet
-    # are left to `_membership`.
-    never_followed = {member.id for member in members if not member.address}
+    # Added members that have not reported yet are left to `_membership`.
     announced = {member.id for member in members if not member.address and not member.voter}
-    found = []
-    for row in rows:
-        if row["role"] != UNREACHABLE or row["id"] in announced:
-            continue
-        reason = "; ".join(map(str, row["errors"]))
-        subject = row["name"] or row["endpoint"]
-        if standby := _standby(subject, reason, has_majority):
-            found.append(standby)
-            continue
-        own = next((repair for part, repair in CLIENT_REPAIRS.items() if part in reason), "")
-        if own == CLIENT_REPAIRS["no TLS:"] and any(other["role"] != UNREACHABLE for other in rows):
-            own = "replace its certificate files: the CA in --cacert signed those of other members, but not this one"
-        if own:
-            found.append(Finding(PROBLEM, subject, f"cannot be asked: {reason}", own))
-            continue
-        links = _links(rows, row["id"])
-        if members and not row["id"]:
-            repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
-        elif row["id"] in never_followed or reason == "no address is known":
-            if links.connected_to and links.error:
-                found.append(_wrong_peer_address(subject, links))
-                continue
-            repair = (
-                "it has not reported to this cluster yet. If it does not run, start it. If it runs, check that the "
-                f"others reach it at {links.address or 'its peer address'} (advertise_peer, initial_cluster). "
-                "If it is refused, do not empty it: "
-                "it may have the only copy of an older cluster's data, and its log says what to do"
-            )
-        elif links.connected_to and not links.error and "refused" in reason.lower():
-            # This holds only for a refused connection. After a timeout, peer connections prove nothing: those of a
-            # hung process or a failed machine stay open for a while.
-            repair = (
-                f"it is connected with {', '.join(sorted(links.connected_to))}, so it runs: correct --endpoints, "
-                "or restart it with an advertise that leads to its listen"
-            )
-        else:
-            repair = START_AGAIN
-            if has_majority and row["id"]:
-                repair += (
-                    f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, "
-                    "then start it with an empty data directory and --join"
-                )
-            if "timed out" in reason:
-                repair = f"check its machine, network and disk; if the process hangs, {repair}"
-        found.append(Finding(PROBLEM, subject, f"does not answer: {reason}", repair))
-    return found
+    return [
+        _standby(row, has_majority) or _refuses_client(row, rows) or _no_answer(row, rows, members, has_majority)
+        for row in rows
+        if row["role"] == UNREACHABLE and row["id"] not in announced
+    ]
 
 
-def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
+def _refuses_client(row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Finding | None:
+    """The finding for a member that may be healthy, but that this client cannot ask with its settings."""
+    (cause,) = _causes(row)
+    repair = CLIENT_REPAIRS.get(cause)
+    if cause == causes.CERTIFICATE_UNTRUSTED and any(other["role"] != UNREACHABLE for other in rows):
+        repair = "replace its certificate files: the CA in --cacert signed those of other members, but not this one"
+    return None if repair is None else Finding(PROBLEM, _subject(row), f"cannot be asked: {_reason(row)}", repair)
+
+
+def _no_answer(
+    row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool
+) -> Finding:
+    """The finding for an address at which nothing answers."""
+    (cause,), links = _causes(row), _links(rows, row["id"])
+    if members and not row["id"]:
+        repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
+    elif cause == causes.NO_ADDRESS or any(member.id == row["id"] and not member.address for member in members):
+        # A member's client address is recorded once it follows a leader, so a member without one may still be running.
+        # If such a founding member has data, that data belongs to an older cluster.
+        if links.connected_to and links.error:
+            return _wrong_peer_address(_subject(row), links)
+        repair = (
+            "it has not reported to this cluster yet. If it does not run, start it. If it runs, check that the "
+            f"others reach it at {links.address or 'its peer address'} (advertise_peer, initial_cluster). "
+            "If it is refused, do not empty it: "
+            "it may have the only copy of an older cluster's data, and its log says what to do"
+        )
+    elif cause == causes.CONNECTION_REFUSED and links.connected_to and not links.error:
+        # This holds only for a refused connection. After a timeout, peer connections prove nothing: those of a hung
+        # process or a failed machine stay open for a while.
+        repair = (
+            f"it is connected with {', '.join(sorted(links.connected_to))}, so it runs: correct --endpoints, "
+            "or restart it with an advertise that leads to its listen"
+        )
+    else:
+        repair = START_AGAIN
+        if has_majority and row["id"]:
+            repair += (
+                f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, "
+                "then start it with an empty data directory and --join"
+            )
+        if cause in SILENT:
+            repair = f"check its machine, network and disk; if the process hangs, {repair}"
+    return Finding(PROBLEM, _subject(row), f"does not answer: {_reason(row)}", repair)
+
+
+def _standby(row: Mapping[str, Any], has_majority: bool) -> Finding | None:
     """The finding for a server process that runs without a member, and so has refused the status request.
 
-    Returns None if `reason` is not one of the refusals of such a process.
+    Returns None if the row has no refusal of such a process.
     """
-    if WAITS_TO_JOIN in reason:
+    (cause,), subject = _causes(row), _subject(row)
+    if cause == causes.WAITS_TO_JOIN:
         repair = (
             "it joins by itself, once the step that it names is done"
             if has_majority
@@ -272,13 +324,13 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
                 "Otherwise it joins once the cluster has a leader"
             )
         )
-    elif SECOND_CLUSTER in reason:
+    elif cause == causes.SECOND_CLUSTER:
         repair = ONE_OF_TWO
-    elif DIRECTORY_MOVED in reason:
+    elif cause == causes.DIRECTORY_MOVED:
         repair = "move its directory back, and restart it: nothing is lost then"
-    elif NOT_SAVED_YET in reason:
+    elif cause == causes.DIRECTORY_NOT_SAVED:
         repair = "remove the cause that it names, such as a full disk, and wait until it has saved its data"
-    elif DIRECTORY_LOST in reason:
+    elif cause == causes.DIRECTORY_LOST:
         repair = (
             "the others have the data. If its directory cannot be put back: stop it, move away what is left, "
             f"start it with --join, and run `raftkv member remove {subject}`"
@@ -289,7 +341,7 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
         )
     else:
         return None
-    return Finding(PROBLEM, subject, f"does not serve: {reason}", repair)
+    return Finding(PROBLEM, subject, f"does not serve: {_reason(row)}", repair)
 
 
 def _has_leader(rows: Sequence[Mapping[str, Any]]) -> bool:
@@ -297,24 +349,26 @@ def _has_leader(rows: Sequence[Mapping[str, Any]]) -> bool:
     return any(row["role"] == "leader" or row.get("leader") for row in rows)
 
 
+def _is_new(row: Mapping[str, Any]) -> bool:
+    """Whether a member has not received the cluster's data yet. One that has lost data reports that it is repairing."""
+    return "founding" in _causes(row) or (row.get("lacks") == "store" and "repairing" not in _causes(row))
+
+
 def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
-    """The finding that explains why the cluster has no working leader, if that is the case."""
-    # Members that are waiting to found a cluster report that as an error of their own.
-    answering = [row for row in rows if row["role"] != UNREACHABLE and "founding" not in _codes(row)]
+    """The finding for a cluster that cannot have a working leader, because members or their data are missing."""
+    answering = [row for row in rows if row["role"] != UNREACHABLE and not _is_new(row)]
     if damaged := _damaged(answering, rows):
         return [damaged]
     if not answering or _has_leader(answering):
         return []
-    voters = {member.id for member in members if member.voter}
-    present, needed = len(voters & {row["id"] for row in answering}), len(voters) // 2 + 1
-    if lost := [row["name"] or row["endpoint"] for row in rows if DIRECTORY_LOST in "".join(map(str, row["errors"]))]:
+    if lost := [_subject(row) for row in rows if _causes(row) & WITHOUT_DIRECTORY]:
         has = ", ".join(f"{row['name']} has revision {row.get('revision', 'unknown')}" for row in answering)
         repair = (
             "put back each directory that was only moved. If no majority has its directory then, go on with the highest"
             f" revision ({has}; the saved backups are below): restore that backup, or recover that member"
         )
         return [Finding(PROBLEM, "cluster", f"has no leader: {', '.join(lost)} lost the data directory", repair)]
-    if emptied := [row["name"] or row["endpoint"] for row in rows if WAITS_TO_JOIN in "".join(map(str, row["errors"]))]:
+    if emptied := [_subject(row) for row in rows if causes.WAITS_TO_JOIN in _causes(row)]:
         names = ", ".join(row["name"] for row in answering)
         text = f"has no leader: its data is on {names}, and the data directory is empty on {', '.join(emptied)}"
         repair = (
@@ -322,11 +376,21 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
             f" majority of the disks is lost for good: {_recover_newest(answering)}; the empty members then join it"
         )
         return [Finding(PROBLEM, "cluster", text, repair)]
+    voters = {member.id for member in members if member.voter}
+    present, needed = len(voters & {row["id"] for row in rows if row["role"] != UNREACHABLE}), len(voters) // 2 + 1
     if not voters or present >= needed:
-        return [Finding(PROBLEM, "cluster", "has no leader", "wait for the election; if it repeats, check the network")]
+        return []
     text = f"has no quorum: {present} of {len(voters)} voters answer, {needed} are needed"
     repair = f"start the others. Only if their disks are lost for good: {_recover_newest(answering)}"
     return [Finding(PROBLEM, "cluster", text, repair)]
+
+
+def _election(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    """The finding for a cluster that has no leader, although `_quorum` finds nothing missing."""
+    # Members that are waiting to found a cluster report that as an error of their own.
+    if _has_leader(answering) or all("founding" in _causes(row) for row in answering):
+        return []
+    return [Finding(PROBLEM, "cluster", "has no leader", "wait for the election; if it repeats, check the network")]
 
 
 def newest_log(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
@@ -370,7 +434,7 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
     if has_useful_leader or not any(row.get("lacks") for row in answering):
         return None
     texts = [f"{row['name']} has {has[row.get('lacks', '')]}, up to entry {row['last_index']}" for row in answering]
-    texts += [f"{row['name'] or row['endpoint']} does not answer" for row in rows if row["role"] == UNREACHABLE]
+    texts += [f"{_subject(row)} does not answer" for row in rows if row["role"] == UNREACHABLE]
     with_store = [row for row in answering if row["name"] not in without_store]
     best = newest_log(with_store) if with_store else None
     leader = next((row for row in answering if row["role"] == "leader"), None)
@@ -421,24 +485,14 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
     """Findings for the errors that a member reports in its own status."""
     repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
     found = []
-    for error in map(str, row["errors"]):
-        code, _, text = error.partition(": ")
-        if code in ("no_leader", "no_quorum"):
-            # `_quorum` and `_cut_off` report these.
+    for cause, error in zip(causes.causes_of_row(row), map(str, row["errors"]), strict=True):
+        if cause in ("no_leader", "no_quorum"):
+            # `_quorum`, `_election` and `_cut_off` report these.
             continue
-        if code == "no_connection" and "founding" in _codes(row):
+        if cause == "no_connection" and "founding" in _causes(row):
             continue  # that error names the same members
-        if code == "no_space":
-            over_quota = text.startswith("over the quota")
-            repair = (
-                FREE_SPACE
-                if over_quota
-                else "free space on its disk, or raise the disk quota of its user; writes go on by themselves. "
-                'If raftkv\'s own data has filled all disks, see "Full disks" in docs/troubleshooting.md'
-            )
-        else:
-            repair = repairs.get(code, "see the log of that member, and docs/reference/errors.md")
-        found.append(Finding(PROBLEM, "cluster" if code == "older_data" else row["name"], error, repair))
+        repair = repairs.get(cause, "see the log of that member, and docs/reference/errors.md")
+        found.append(Finding(PROBLEM, "cluster" if cause == "older_data" else row["name"], error, repair))
     return found
 
 
@@ -457,7 +511,7 @@ def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
             "(advertise_peer, initial_cluster)",
         )
         for row in answering
-        if _codes(row) & {"no_leader", "no_quorum"}
+        if _causes(row) & {"no_leader", "no_quorum"}
     ]
 
 
@@ -517,15 +571,6 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         text = f"has a slow disk: an fsync of its log takes up to {fsync_ms:.0f} ms"
         repair = "find what else uses the disk with `iotop`, or move the data directory to a faster one"
         found.append(Finding(NOTICE, row["name"], text, repair))
-    if damage := row.get("damage_found"):
-        text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
-        repair = (
-            "it repairs what it can; check the disk and the memory of its machine, "
-            "then delete `damaged` in its data directory"
-        )
-        if any(line.endswith(UNCHECKED_STORE) for line in damage):
-            repair = f"it cannot repair an unchecked store: replace it as in docs/members.md, but {KEEP_DATA}"
-        found.append(Finding(NOTICE, row["name"], text, repair))
     if dropped := row.get("log_lines_dropped"):
         text = f"has dropped {dropped} lines of its log output since its start"
         repair = "check the program that reads its stderr, or the disk of the file that stderr goes to"
@@ -537,6 +582,31 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         )
         found.append(Finding(NOTICE, row["name"], text, "raise the quota: docker --cpus, CPUQuota=, limits.cpu"))
     return found
+
+
+def _damage_found(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+    """Findings for the damage that members have recorded in their file `damaged/found`."""
+    found, unchecked = [], {}
+    for row in rows:
+        notes = row.get("damage_found") or []
+        damage = [line for line in notes if causes.cause_of_note(line) != causes.STORE_UNCHECKED]
+        if len(damage) < len(notes):
+            unchecked[row["id"]] = row["name"]
+        if damage:
+            text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
+            repair = (
+                "it repairs what it can; check the disk and the memory of its machine, "
+                "then delete `damaged` in its data directory"
+            )
+            found.append(Finding(NOTICE, row["name"], text, repair))
+    if _has_healthy_majority(rows, members, besides=unchecked):
+        repair = "a healthy majority of other members has the data, so replace it as in docs/members.md"
+    else:
+        repair = (
+            "keep its data directory: no healthy majority of other members is known to have a checked copy. Make a "
+            "backup with `raftkv snapshot save DIR`, keep the earlier backups, and check its disk"
+        )
+    return [Finding(NOTICE, name, UNCHECKED, repair) for name in unchecked.values()] + found
 
 
 def _membership(members: Sequence[Member], answering: Sequence[Mapping[str, Any]], has_majority: bool) -> list[Finding]:
@@ -591,7 +661,7 @@ def exposed_ports(rows: Sequence[Mapping[str, Any]], field: str) -> list[Finding
     unchecked: list[str] = []
     for row in rows:
         if not isinstance(codes := row.get(field), list):
-            unchecked.append(str(row["name"] or row["endpoint"]))
+            unchecked.append(_subject(row))
             continue
         for code in codes:
             names_by_code.setdefault(code, []).append(row["name"])

@@ -10,6 +10,7 @@ import mmap
 import os
 import resource
 import statistics
+import tempfile
 import threading
 import time
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from raftkv.server.host.control_group import read_memory
 from raftkv.server.host.descriptors import RESERVED, soft_limit
 from raftkv.server.host.proc_files import mounts_in, read_text
 from raftkv.server.support.repairs import with_repair
-from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.disk import RealDisk, RealFile
 from raftkv.server.wal.preallocation import is_full
 
 log = logging.getLogger("raftkv.preflight")
@@ -43,7 +44,6 @@ _FSYNC_MS_MAX: Final = 10.0
 _FSYNC_WRITES: Final = 9
 _FSYNC_WRITE_BYTES: Final = 4096
 _FSYNC_BUDGET_S: Final = 2.0
-_PROBE_NAME: Final = "preflight.tmp"
 
 _FORGETFUL: Final = frozenset({"tmpfs", "ramfs"})
 _NETWORK: Final = frozenset(
@@ -226,7 +226,7 @@ def check_threads(startable: int) -> Finding:
 def measure(data_path: str | os.PathLike[str], limits: Limits) -> Facts:
     """Collect the facts of this machine.
 
-    Writes a small file into `data_path`, which must exist. Raises ConfigError if that fails.
+    Writes a small temporary file in `data_path`, which must exist. Raises ConfigError if that fails.
     """
     path = Path(data_path)
     try:
@@ -261,10 +261,10 @@ def measure_log(path: Path) -> int:
 
 def time_fsyncs(directory: Path, clock_s: Callable[[], float]) -> list[float]:
     """Durations in ms of a few small durable writes; fewer on a very slow disk, none on a full one. Raises OSError."""
-    probe = str(directory / _PROBE_NAME)
-    disk = RealDisk()
     try:
-        file = disk.open(probe, create=True)
+        # The file has no name, so the directory does not change.
+        with tempfile.TemporaryFile(dir=directory, prefix="preflight", suffix=".tmp") as probe:
+            file = RealFile(os.dup(probe.fileno()))
     except OSError as error:
         if is_full(error):
             return []
@@ -288,7 +288,6 @@ def time_fsyncs(directory: Path, clock_s: Callable[[], float]) -> list[float]:
         raise
     finally:
         file.close()
-        disk.unlink(probe)
 
 
 def can_map(size_bytes: int) -> bool:

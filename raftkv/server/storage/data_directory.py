@@ -23,7 +23,7 @@ from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, WrongData
 from raftkv.server.storage import json_files
 from raftkv.server.storage.damage_notes import note
 from raftkv.server.storage.member_file import Membership
-from raftkv.server.storage.replacement import finish_replacement
+from raftkv.server.storage.replacement import check_no_replacement, finish_replacement
 from raftkv.server.support.repairs import REPLACE_MEMBER, data_error, with_repair
 from raftkv.server.wal import vote
 from raftkv.server.wal.disk import Disk, RealDisk
@@ -52,8 +52,12 @@ class DataDirectory:
     The lock is released by `close`, `with`, or the end of the process.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Raises DataDirectoryInUse, and ConfigError for a path that cannot be used."""
+    def __init__(self, path: str | os.PathLike[str], *, read_only: bool = False) -> None:
+        """With `read_only`, the directory is only locked.
+
+        Raises DataDirectoryInUse, and ConfigError for a path that cannot be used.
+        """
+        self.is_read_only = read_only
         self.path = Path(path)
         self.wal_path = self.path / "wal"
         self.store_path = self.path / "store"
@@ -61,6 +65,10 @@ class DataDirectory:
         self.snapshots_path = self.path / "snapshots"
         self._lock_descriptor: int | None = None
         try:
+            if read_only:
+                check_no_replacement(self.path)
+                self._lock_descriptor = self._lock()
+                return
             self._make(self.path)
             self._lock_descriptor = self._lock()
             finish_replacement(self.path)
@@ -98,9 +106,9 @@ class DataDirectory:
         """
         assert self._lock_descriptor is not None, "the directory is locked"
         disk = disk or RealDisk()
-        if Wal.exists(disk, str(self.wal_path)):
+        if self.wal_path.exists() and Wal.exists(disk, str(self.wal_path)):
             return False
-        if any(entry.name != "lost+found" for entry in self.store_path.iterdir()):
+        if self.store_path.exists() and any(entry.name != "lost+found" for entry in self.store_path.iterdir()):
             found = f"{self.store_path} holds a store, but {self.wal_path} no log"
             raise data_error(Corruption, found, ADVICE, file=str(self.wal_path), offset=0, cause=LOG_DAMAGED)
         return True
@@ -161,10 +169,17 @@ class DataDirectory:
                 RealDisk().sync_directory(str(directory.parent))
 
     def _lock(self) -> int:
-        descriptor = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        file = self.path / LOCK_NAME
+        if not self.is_read_only:
+            descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        elif file.exists():
+            descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+        else:  # No process can hold a lock file that is missing, as in a copy of the directory.
+            return os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _write_pid(descriptor)
+            if not self.is_read_only:
+                _write_pid(descriptor)
         except BlockingIOError as error:
             holder = os.pread(descriptor, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(descriptor)

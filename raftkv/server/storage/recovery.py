@@ -72,6 +72,7 @@ class Survivor:
     log_damage: str = ""  # A description of the damage in the log, if any.
     lacks_entries: bool = False  # True if the member may have acknowledged entries after `last_index`.
     store_loss: str = ""  # Why the store cannot be used. Recovery then replays the log from its first entry.
+    is_unchecked: bool = False  # True if the checksums of the store were unusable.
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,10 +92,14 @@ class Recovery:
     keeps_revision: bool = False  # True if the new cluster continues at etcd's revision.
 
 
-def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
-    """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption."""
-    with _opened(path, keep_log) as (membership, directory):
+def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True, read_only: bool = False) -> Survivor:
+    """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption.
+
+    Without `read_only`, this also does the repairs of a start, on which `recover` relies.
+    """
+    with _opened(path, keep_log, read_only=read_only) as (membership, directory):
         store, store_loss = _open_usable_store(directory, membership, limits, keep_log)
+        is_unchecked = isinstance(store.keyspace, LmdbKeyspace) and store.keyspace.was_unchecked
         stored_index = store.applied_index
         last = store.applied_term, stored_index
         try:
@@ -126,6 +131,7 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 log_damage=recovered.damage.details["found"] if recovered and recovered.damage else "",
                 lacks_entries=bool(recovered and recovered.lacks_before),
                 store_loss=store_loss,
+                is_unchecked=is_unchecked,
             )
         finally:
             store.close()
@@ -145,7 +151,7 @@ def _open_usable_store(
         return empty, f"{directory.store_file} is missing or empty"
     try:
         keyspace = _open_keyspace(directory, limits)
-        if keyspace.was_unchecked:
+        if keyspace.was_unchecked and not directory.is_read_only:
             note(directory.path, UNCHECKED_STORE)
         store = Store.open(keyspace, limits)
     except Corruption as error:
@@ -184,7 +190,7 @@ def _open_keyspace(directory: DataDirectory, limits: Limits) -> LmdbKeyspace:
                 " within values, which are then wrong"
             )
         raise Corruption(message, details={"found": found}) from error
-    return LmdbKeyspace.open(str(directory.store_file), limits)
+    return (LmdbKeyspace.inspect if directory.is_read_only else LmdbKeyspace.open)(str(directory.store_file), limits)
 
 
 def recover(
@@ -227,12 +233,12 @@ def _building(path: Path) -> Iterator[DataDirectory]:
 
 
 @contextlib.contextmanager
-def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirectory]]:
+def _opened(path: Path, keep_log: bool, *, read_only: bool = False) -> Iterator[tuple[Membership, DataDirectory]]:
     if not path.is_dir():
         raise ConfigError(f"there is no data directory {path}")
     if not (path / "member.json").exists() and not any(path.glob("wal/*.wal")):
         raise ConfigError(f"{path} is not the data directory of a member: it has no member.json, and no log")
-    with contextlib.closing(DataDirectory(path)) as directory:
+    with contextlib.closing(DataDirectory(path, read_only=read_only)) as directory:
         try:
             if not keep_log and not _has_store_file(directory):
                 raise no_data_error(path, keep_log=False)
@@ -241,7 +247,8 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
             # Read member.json only now: opening the directory may have completed an interrupted recovery.
             yield _membership_of(directory), directory
         finally:
-            give_to_owner(path)
+            if not read_only:
+                give_to_owner(path)
 
 
 def _membership_of(directory: DataDirectory) -> Membership:

@@ -55,6 +55,12 @@ def begin_replacement(path: Path) -> Path | None:
     return _outside(path, number)
 
 
+def check_no_replacement(path: Path) -> None:
+    """Raise ConfigError if a replacement has begun, because the directory then has a mix of old and new data."""
+    if any(path.glob(f"{_READY_NAME}*")):
+        raise ConfigError(f"a restore or a recovery of {path} was interrupted: start the member, which completes it")
+
+
 def finish_replacement(path: Path) -> None:
     """Complete a replacement that has begun. It can be repeated after a crash at any moment."""
     for ready in path.glob(f"{_READY_NAME}*"):

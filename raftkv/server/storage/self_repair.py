@@ -31,7 +31,7 @@ from raftkv.server.support.repairs import without_repair
 from raftkv.server.wal.disk import RealDisk
 from raftkv.server.wal.recovery import LogFiles, Recovered, contents, read_log
 from raftkv.server.wal.segment import DAMAGED_SUFFIX
-from raftkv.wire.causes import STORE_DIVERGED
+from raftkv.wire.causes import DIVERGED_LABEL, STORE_DIVERGED, cause_of_note
 
 log = logging.getLogger("raftkv.repair")
 
@@ -69,6 +69,8 @@ def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: b
         log.error("the store was damaged again before this member was ready: the disk is failing")
         return False
     found = without_repair(error)
+    if is_diverged and cause_of_note(found) != STORE_DIVERGED:
+        found = f"{DIVERGED_LABEL}: {found}"  # The note must count towards the limit, whatever the error's message is.
     # Each start finds the same damage until it is repaired, so the damage may already be recorded.
     is_new = not is_noted(path, found)
     if is_new or is_diverged:

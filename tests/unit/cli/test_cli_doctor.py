@@ -10,8 +10,9 @@ import pytest
 from raftkv.client.results import Member
 from raftkv.client.sansio import diagnosis
 from raftkv.client.sansio.diagnosis import diagnose
-from raftkv.errors import AuthFailed, UserEmpty
+from raftkv.errors import AuthFailed, PermissionDenied, ProtocolError, UserEmpty
 from raftkv.server.support.repairs import user_name
+from raftkv.wire import causes
 from raftkv.wire.protocol import DIRECTORY_LOST, SECOND_CLUSTER, UNCHECKED_STORE, WAITS_TO_JOIN
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 
@@ -28,7 +29,14 @@ def member(number: int, **fields: Any) -> Member:
 
 HEALTHY = [row(1, "leader"), row(2), row(3)]
 MEMBERS = [member(1), member(2), member(3)]
-SILENT = {"role": "unreachable", "errors": ["refused"]}
+
+
+def unreachable(cause: str, text: str = "x") -> dict[str, Any]:
+    return {"role": "unreachable", "errors": [text], "causes": [cause]}
+
+
+SILENT = unreachable(causes.CONNECTION_REFUSED, "refused")
+NO_STORE = {"lacks": "store", "errors": ["repairing: x"]}
 
 
 def test_a_healthy_cluster_has_no_findings():
@@ -104,7 +112,7 @@ def test_a_missing_backup_is_noticed(days, texts):
         ([row(1, "leader", fsync_ms=412.5)], MEMBERS, "slow disk: an fsync of its log takes up to 412 ms", "iotop"),
         ([row(1, "leader", cpu_throttled_percent=60)], MEMBERS, "CPU quota in 60 % of the periods", "docker --cpus"),
         (
-            [row(1, lacks="entries", last_index=7), row(2, lacks="store", last_index=9), row(3, **SILENT)],
+            [row(1, lacks="entries", last_index=7), row(2, **NO_STORE, last_index=9), row(3, **SILENT)],
             MEMBERS,
             "n1 has a part of its log, and does not vote, up to entry 7; n2 has its whole log, but no store, "
             "up to entry 9",
@@ -117,25 +125,25 @@ def test_a_missing_backup_is_noticed(days, texts):
             "`raftkv recover --data-dir DIR` on n2",
         ),
         (
-            [row(1, "leader", lacks="store", last_index=9), row(2, leader="n1", lacks="store", last_index=9)],
+            [row(1, "leader", **NO_STORE, last_index=9), row(2, leader="n1", **NO_STORE, last_index=9)],
             MEMBERS,
             "cannot serve, because of damaged data: n1 has its whole log, but no store",
             "stop all members, save their data directories, and restore a backup",
         ),
         (
-            [row(1, "leader", lacks="store", first_index=50, last_index=90), row(2, leader="n1", last_index=40)],
+            [row(1, "leader", **NO_STORE, first_index=50, last_index=90), row(2, leader="n1", last_index=40)],
             MEMBERS,
             "cannot serve",
             "on n2, which has an intact store, and loses at least 50 entries; or as a last resort, move store/",
         ),
         (
-            [row(1, lacks="store", first_index=1, last_index=9), row(2, **SILENT), row(3, **SILENT)],
+            [row(1, **NO_STORE, first_index=1, last_index=9), row(2, **SILENT), row(3, **SILENT)],
             MEMBERS,
             "n1 has its whole log, but no store",
             "`raftkv recover --data-dir DIR` on n1, which builds its store from its whole log",
         ),
         (
-            [row(1, revision=7), row(2, **SILENT | {"errors": [f"{DIRECTORY_LOST}. Its data is saved"]})],
+            [row(1, revision=7), row(2, **unreachable(causes.DIRECTORY_LOST))],
             MEMBERS,
             "n2 lost the data directory",
             "the highest revision (n1 has revision 7;",
@@ -147,9 +155,9 @@ def test_a_missing_backup_is_noticed(days, texts):
             "check the disk and the memory",
         ),
         (
-            [row(1, "leader", damage_found=[f"2026-01-01T00:00:00Z {UNCHECKED_STORE}", "a bit"])],
+            [row(1, "leader", damage_found=[f"2026-01-01T00:00:00Z {UNCHECKED_STORE}", "a bit"]), row(2), row(3)],
             MEMBERS,
-            "the last at a bit",
+            "cannot be checked",
             "replace it as in docs/members.md",
         ),
         ([row(1, "leader"), row(2, version="0.1.0")], MEMBERS, "0.1.0, 0.2.0", "upgrade"),
@@ -165,25 +173,27 @@ def test_each_finding_names_its_repair(rows, members, text, repair):
 
 
 @pytest.mark.parametrize(
-    ("reason", "repair"),
+    ("cause", "repair"),
     [
-        ("n3:1: the client wants cluster 'a', this is 'b'", "--cluster-name"),
-        ("this member has 44 client connections, as many as client_connections_max", "limit of open files"),
-        ("this member is short of memory: it uses", "raise its memory limit"),
-        (UserEmpty().message, "--user"),
-        (AuthFailed().message, "--password"),
-        ("connection closed by the member before its greeting (does it require TLS? then use https://)", "https://"),
-        ("this is the peer port of n1: use its client port, by default 2379", "correct the port"),
-        ("no TLS: connection closed during the handshake", "http://"),
-        ("no TLS: certificate has expired", "replace the member's certificate"),
-        ("the member requires a client certificate", "--cert"),
-        ("no TLS: tlsv1 alert unknown ca", "--cert"),
-        ("no TLS: unable to get local issuer certificate", "--cacert"),
-        ("name or service not known", "correct the name"),
+        (causes.OTHER_CLUSTER_NAME, "--cluster-name"),
+        (causes.TOO_MANY_CONNECTIONS, "limit of open files"),
+        (causes.SHORT_OF_MEMORY, "raise its memory limit"),
+        (UserEmpty.code, "--user"),
+        (AuthFailed.code, "--password"),
+        (PermissionDenied.code, "--user"),
+        (ProtocolError.code, "--endpoints"),
+        (causes.MAY_NEED_TLS, "https://"),
+        (causes.PEER_PORT, "correct the port"),
+        (causes.NO_TLS, "http://"),
+        (causes.CERTIFICATE_EXPIRED, "replace the member's certificate"),
+        (causes.NEEDS_CLIENT_CERTIFICATE, "--cert"),
+        (causes.CLIENT_CERTIFICATE_REFUSED, "--cert"),
+        (causes.CERTIFICATE_UNTRUSTED, "--cacert"),
+        (causes.UNKNOWN_HOST, "correct the name"),
     ],
 )
-def test_a_client_that_is_refused_is_not_told_to_remove_the_member(reason, repair):
-    refused = {"role": "unreachable", "errors": [reason]}
+def test_a_client_that_is_refused_is_not_told_to_remove_the_member(cause, repair):
+    refused = unreachable(cause)
     (found,) = diagnose([row(number, **refused) for number in (1,)], [])
     assert repair in found.repair
     assert "remove" not in found.repair
@@ -196,12 +206,12 @@ def test_without_a_quorum_no_member_can_be_removed():
     assert [finding.repair for finding in found[1:]] == [diagnosis.START_AGAIN] * 2
 
 
-WAITS = {"role": "unreachable", "errors": [f"{WAITS_TO_JOIN}: n3:2379: no quorum"]}
-LOST = {"role": "unreachable", "errors": [f"{DIRECTORY_LOST}: /d was deleted"]}
-SECOND = {"role": "unreachable", "errors": [f"{SECOND_CLUSTER} at n1:2379"]}
+WAITS = unreachable(causes.WAITS_TO_JOIN, f"{WAITS_TO_JOIN}: n3:2379: no quorum")
+LOST = unreachable(causes.DIRECTORY_LOST, f"{DIRECTORY_LOST}: /d was deleted")
+SECOND = unreachable(causes.SECOND_CLUSTER, f"{SECOND_CLUSTER} at n1:2379")
 OLDER = {"errors": ["older_data: The older data is on n3"]}
 FOUNDING = {"cluster_id": "0", "errors": ["no_connection: to a:3", "founding: It waits for n3", "no_quorum"]}
-OTHER_CLUSTER = {"role": "unreachable", "errors": ["n4:2379 belongs to cluster 'a' (b2)"]}
+OTHER_CLUSTER = unreachable(causes.OTHER_CLUSTER, "n4:2379 belongs to cluster 'a' (b2)")
 
 
 @pytest.mark.parametrize(
@@ -251,7 +261,7 @@ def linked(number: int, *, has_connected: bool, error: str = "") -> list[dict[st
 
 
 ADDED = member(4, address="", voter=False, learner=True)
-NO_ADDRESS = {"role": "unreachable", "errors": ["no address is known"]}
+NO_ADDRESS = unreachable(causes.NO_ADDRESS, "no address is known")
 
 
 @pytest.mark.parametrize(
@@ -282,7 +292,7 @@ def test_a_member_with_a_wrong_client_address_is_not_told_to_start():
     (found,) = diagnose([*linked(3, has_connected=True), row(3, **SILENT)], MEMBERS)
     assert found.repair.startswith("it is connected with n1, n2, so it runs")
     assert "remove" not in found.repair
-    (found,) = diagnose([*linked(3, has_connected=True), row(3, "unreachable", errors=["timed out"])], MEMBERS)
+    (found,) = diagnose([*linked(3, has_connected=True), row(3, **unreachable(causes.TIMED_OUT))], MEMBERS)
     assert "if the process hangs" in found.repair
 
 
@@ -293,7 +303,7 @@ def test_a_member_that_has_moved_is_tried_at_its_new_address():
 
 def test_a_leader_that_this_client_cannot_ask_is_a_leader():
     """The others name it, and accept the CA, so its certificate is wrong and not --cacert."""
-    foreign = {"role": "unreachable", "errors": ["no TLS: unable to get local issuer certificate"]}
+    foreign = unreachable(causes.CERTIFICATE_UNTRUSTED, "no TLS: unable to get local issuer certificate")
     (found,) = diagnose([row(1, leader="n3"), row(2, leader="n3"), row(3, **foreign)], MEMBERS)
     assert "replace its certificate files" in found.repair
 
@@ -374,5 +384,85 @@ def test_there_are_such_commands():
 
 
 def test_no_recovery_is_advised_while_the_leaders_log_can_bring_a_store_up_to_date():
-    rows = [row(1, "leader", lacks="store", first_index=41, last_index=90), row(2, leader="n1", last_index=40)]
+    rows = [row(1, "leader", **NO_STORE, first_index=41, last_index=90), row(2, leader="n1", last_index=40)]
     assert not [finding for finding in diagnose(rows, MEMBERS) if "recover" in finding.repair]
+
+
+def peers(*numbers, failed=()):
+    return [
+        {"id": number, "address": "p", "error": "refused" * (number in failed), "has_connected": number not in failed}
+        for number in numbers
+    ]
+
+
+TIMED_OUT, UNKNOWN_HOST = unreachable(causes.TIMED_OUT), unreachable(causes.UNKNOWN_HOST)
+UNCONNECTED = {"errors": ["no_connection: to p (certificate)", "no_quorum"]}
+NEW = {"lacks": "store", "cluster_id": "0", "last_index": 0, "first_index": 1, **UNCONNECTED}
+UNCHECKED = {"damage_found": [f"2026-01-01T00:00:00Z {UNCHECKED_STORE}"]}
+STEPS = {"restart": "systemctl restart", "replace": "member remove|replace it as", "recover": "recover|restore"}
+# The rows, a part of the first finding's text, and all steps that are advised although they restart or destroy.
+SITUATIONS = {
+    "new members cannot connect": ([row(n, **NEW) for n in (1, 2, 3)], "no_connection", ""),
+    "members with data cannot connect": ([row(n, **UNCONNECTED) for n in (1, 2, 3)], "no_connection", ""),
+    "an election while one member is new": ([row(1), row(2), row(3, **NEW | {"errors": []})], "has no leader", ""),
+    "all stores are damaged": ([row(n, **NO_STORE, last_index=9) for n in (1, 2, 3)], "damaged data", "recover"),
+    "two clusters": ([row(1), row(2, cluster_id="b2"), row(3)], "different clusters", ""),
+    "a tunnel to a follower": (
+        [row(1, leader="n2", peers=peers(2, 3)), row(2, **TIMED_OUT), row(3, **TIMED_OUT)],
+        "has a leader and a quorum",
+        "",
+    ),
+    "a tunnel to the leader": (
+        [row(1, "leader", peers=peers(2, 3)), row(2, **TIMED_OUT), row(3, **TIMED_OUT)],
+        "cannot reach n2 at",
+        "",
+    ),
+    "one published port": (
+        [row(1, leader="n2"), row(2, **UNKNOWN_HOST), row(3, **UNKNOWN_HOST)],
+        "has a leader and a quorum",
+        "",
+    ),
+    "only the leader is behind a firewall": (
+        [row(1, leader="n3"), row(2, leader="n3"), row(3, **TIMED_OUT)],
+        "cannot reach n3 at",
+        "",
+    ),
+    "a tunnel, and one member is down": (
+        [row(1, leader="n2", peers=peers(2, 3, failed=[3])), row(2, **TIMED_OUT), row(3, **TIMED_OUT)],
+        "cannot reach n2 at",
+        "restart",
+    ),
+    "a follower hangs": ([*linked(3, has_connected=True), row(3, **TIMED_OUT)], "does not answer", "restart replace"),
+    "a majority hangs": (
+        [row(1, errors=["no_quorum"], peers=peers(2, 3)), row(2, **TIMED_OUT), row(3, **TIMED_OUT)],
+        "has no quorum",
+        "restart recover",
+    ),
+    "the only voter is unchecked": ([row(1, "leader", **UNCHECKED)], "cannot be checked", ""),
+    "one of two voters is unchecked": ([row(1, "leader", **UNCHECKED), row(2)], "cannot be checked", ""),
+    "one of three is unchecked": ([row(1, "leader", **UNCHECKED), row(2), row(3)], "cannot be checked", "replace"),
+    "all are unchecked": ([one | UNCHECKED for one in HEALTHY], "cannot be checked", ""),
+    "a quota is reached": ([*HEALTHY[:2], row(3, errors=["no_space: over the quota: n1"])], "over the quota", ""),
+    "two volumes are not mounted": ([row(1, **WAITS), row(2, **WAITS), row(3)], "its data is on n3", "recover"),
+    "two directories are lost": ([row(1, **LOST), row(2, **LOST), row(3)], "lost the data directory", "recover"),
+}
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_the_first_finding_is_the_cause_and_a_harmful_step_needs_evidence(name):
+    rows, first, steps = SITUATIONS[name]
+    found = diagnose(rows, MEMBERS[: len(rows)])
+    assert first in found[0].text
+    advice = " ".join(f"{finding.text} {finding.repair}" for finding in found)
+    assert [step for step, words in STEPS.items() if re.search(words, advice)] == steps.split()
+    assert "replace this member" not in advice
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_the_advice_does_not_depend_on_the_messages(name):
+    def advice(rows):
+        return [(found.level, found.subject, found.repair) for found in diagnose(rows, MEMBERS[: len(rows)])]
+
+    rows = SITUATIONS[name][0]
+    reworded = [one | {"causes": causes.causes_of_row(one), "errors": ["x"] * len(one["errors"])} for one in rows]
+    assert advice(reworded) == advice(rows)

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 from bisect import bisect_left
+from contextlib import closing
 from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
@@ -183,6 +184,22 @@ class LmdbKeyspace:
     def open(cls, path: str, limits: Limits) -> "LmdbKeyspace":
         """Open the store file of a member, or create the file if it does not exist."""
         return cls(path, limits.map_bytes)
+
+    @classmethod
+    def inspect(cls, path: str, limits: Limits) -> "LmdbKeyspace":
+        """Verify the checksums of a stopped member's store as `open` does, and open it without changing any file."""
+        was_unchecked = False
+        try:
+            file_format = format_of(path)
+            engine_options(path, file_format)
+            if file_format != LMDB_1_0:  # Such a file gets checksums only when it is converted.
+                with closing(PageSums(path, saves=False)) as sums:
+                    was_unchecked = sums.was_unchecked
+        except OSError as error:
+            raise disk_error(error, path) from error
+        keyspace = cls(path, limits.map_bytes, read_only=True)
+        keyspace.was_unchecked = was_unchecked
+        return keyspace
 
     def get(self, table: int, key: bytes) -> bytes | None:
         if self.may_be_changed:

@@ -86,13 +86,16 @@ assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
 class PageSums:
     """The checksums of one store file. One thread at a time may commit to it, and others may check pages meanwhile."""
 
-    def __init__(self, path: str, *, flips_back: bool = False, can_redo: CanRedo | None = None) -> None:
+    def __init__(
+        self, path: str, *, flips_back: bool = False, can_redo: CanRedo | None = None, saves: bool = True
+    ) -> None:
         """Check the whole file, which no process is changing. Raises Corruption, OSError.
 
         `flips_back`: repair pages in which one bit has flipped. Damage of several bits is mistaken for one flipped bit
         once in 130,000 cases.
         `can_redo`: says whether the last commit can be undone and replayed from the Raft log. It is called if the
         process ended before it saved that commit's checksums.
+        `saves`: whether to write the checksum file.
         """
         self._flips_back = flips_back
         self.repaired_pages = 0
@@ -100,7 +103,7 @@ class PageSums:
         """True if a checksum file existed but was unusable, so the store's pages were accepted without a check."""
         self._path = path
         self._lock = Lock()  # This lock guards the checksum file.
-        self._saved_path: str | None = path + SUMS_SUFFIX
+        self._saved_path: str | None = path + SUMS_SUFFIX if saves else None
         self._sums = array(_NUMBERS)  # The checksums, indexed by page number.
         self._metas = (b"", b"")
         # The checksums of the pages that the last commit replaced. A reader may still use those pages.
@@ -234,7 +237,7 @@ class PageSums:
         if not self._sums or self._is_unknown(metas):
             self.was_unchecked = os.path.exists(self._path + SUMS_SUFFIX)
             self._begin(metas)
-            if self.was_unchecked:
+            if self.was_unchecked and self._saved_path is not None:
                 log.warning(_UNCHECKED, self._path)
             return
         repaired = self._repaired_pages()

@@ -1,5 +1,7 @@
 """The comparison of running digests: what is reported, what a quorum agrees on, and which member has diverged."""
 
+from unittest.mock import ANY
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -165,7 +167,13 @@ def test_a_follower_with_another_digest_has_diverged() -> None:
     follower.on_peer_digest(claim(8))
     with pytest.raises(Diverged) as caught:
         follower.check()
-    assert caught.value.details == {"index": 8, "digest": right(8) + 1, "agreed_digest": right(8)}
+    assert caught.value.details == {
+        "index": 8,
+        "digest": right(8) + 1,
+        "agreed_digest": right(8),
+        "found": ANY,
+        "repair": ANY,
+    }
     for words in (
         "index 8 is 0000003a",
         "quorum is 00000039",

@@ -86,12 +86,12 @@ def test_a_disk_that_damages_each_new_store_stops_the_member(directory):
 def test_a_member_that_diverges_again_and_again_stops(directory):
     """Each time it has got a whole store in between."""
     for _ in range(DIVERGENCES_PER_DAY_MAX):
-        assert repair(Diverged("the store has diverged"), directory, allowed=True)
+        assert repair(Diverged("x"), directory, allowed=True)
         on_whole(directory.path)
-    assert not repair(Diverged("the store has diverged"), directory, allowed=True)
+    assert not repair(Diverged("x"), directory, allowed=True)
     found = directory.path / "damaged" / "found"
     found.write_text("2020-01-01T00:00:00Z it has diverged\n" * 5)
-    assert repair(Diverged("the store has diverged"), directory, allowed=True), "a long time ago"
+    assert repair(Diverged("x"), directory, allowed=True), "a long time ago"
 
 
 def commit_without_checksums(directory, before, after, torn_bytes=0):

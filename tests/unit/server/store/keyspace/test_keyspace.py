@@ -7,6 +7,7 @@ import threading
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import lmdb
 import pytest
@@ -187,7 +188,11 @@ def test_a_damaged_file_is_refused_with_advice(tmp_path: Path) -> None:
     path.write_bytes(b"no database at all" * 1000)
     with pytest.raises(Corruption, match="raftkv member remove") as caught:
         LmdbKeyspace.open(str(path), LIMITS)
-    assert caught.value.details == {"file": str(path)}
+    assert caught.value.details == {
+        "file": str(path),
+        "found": f"{path} is damaged (it has no meta page)",
+        "repair": ANY,
+    }
 
 
 @pytest.mark.parametrize("kept_share", [0.01, 0.5, 0.99])

@@ -1,0 +1,138 @@
+"""An error's cause does not depend on its message, and the messages of released members keep their causes."""
+
+import ast
+import errno
+import socket
+import ssl
+
+import pytest
+
+from raftkv.client.backup import is_of_another_cluster
+from raftkv.client.recipes.rendezvous.round import round_ended
+from raftkv.client.recipes.rendezvous.torchrun.rules import read_note
+from raftkv.client.sansio.retry import (
+    connect_error,
+    is_starting_here,
+    no_answer_error,
+    no_handshake_error,
+    timeout_error,
+)
+from raftkv.errors import ClusterMismatch, PermissionDenied, RaftKVError, UserEmpty, base
+from raftkv.server.store.keyspace.page_sums import damage
+from raftkv.server.support.repairs import without_repair
+from raftkv.server.wal.segment import corruption
+from raftkv.wire import causes, protocol
+from raftkv.wire.commands import error_of, failure
+
+
+def reworded(error):
+    """The error as it arrives from a version that words it differently."""
+    error = error_of(failure(error))
+    error.args = ("x",)
+    return error
+
+
+def timeout_after(error):
+    return timeout_error({"a:1": error}, timeout_s=1, is_write=False, uncertain=False, reached=False, mismatches={})
+
+
+def tls_error(words):
+    return connect_error(ssl.SSLError(1, f"[SSL: CODE] {words} (_ssl.c:1006)"))
+
+
+ERRORS = {
+    causes.CONNECTION_REFUSED: connect_error(OSError(f"Multiple exceptions: [Errno {errno.ECONNREFUSED}] a, b")),
+    causes.NO_ROUTE: connect_error(OSError(errno.EHOSTUNREACH, "a")),
+    causes.UNKNOWN_HOST: connect_error(socket.gaierror(socket.EAI_NONAME, "a")),
+    causes.TIMED_OUT: connect_error(TimeoutError()),
+    causes.NO_ANSWER: no_answer_error(True),
+    causes.MAY_NEED_TLS: no_handshake_error(None, False),
+    causes.MAY_NEED_CLIENT_CERTIFICATE: no_handshake_error(None, True),
+    causes.CLOSED_BEFORE_GREETING: no_handshake_error(None, False, True),
+    causes.NO_TLS: tls_error("EOF occurred in violation of protocol"),
+    causes.NEEDS_CLIENT_CERTIFICATE: tls_error("tlsv13 alert certificate required"),
+    causes.CLIENT_CERTIFICATE_REFUSED: tls_error("tlsv1 alert unknown ca"),
+    causes.CERTIFICATE_EXPIRED: tls_error("certificate has expired"),
+    causes.CERTIFICATE_LACKS_NAME: tls_error("Hostname mismatch, certificate is not valid for 'a'."),
+    causes.CERTIFICATE_LACKS_ADDRESS: tls_error("IP address mismatch, certificate is not valid for '::1'."),
+    causes.CERTIFICATE_UNTRUSTED: tls_error("unable to get local issuer certificate"),
+    causes.LOG_DAMAGED: corruption("a.wal", 0, "cut"),
+    causes.ROUND_EXPIRED: round_ended(),
+    UserEmpty.code: UserEmpty(),
+}
+
+
+@pytest.mark.parametrize("cause", ERRORS)
+def test_a_cause_survives_another_message_and_the_timeout_of_its_call(cause):
+    error = reworded(ERRORS[cause])
+    assert causes.cause_of(error) == cause
+    assert causes.causes_of_call(reworded(timeout_after(error))) == [cause]
+
+
+def test_decisions_survive_another_message():
+    assert is_starting_here("127.0.0.1:1", reworded(ERRORS[causes.TIMED_OUT]))
+    assert is_of_another_cluster(timeout_after(ClusterMismatch("x", details={"cause": causes.OTHER_CLUSTER})))
+    assert not is_of_another_cluster(ClusterMismatch("belongs to cluster"))
+    assert without_repair(reworded(damage("store", "cut"))) == "store is damaged (cut)"
+
+
+LOST = "this member has lost its data directory: /d was deleted."
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "cause"),
+    [
+        ("invalid_request", "this is the peer port of n1: use its client port, by default 2379", causes.PEER_PORT),
+        ("invalid_request", "operation 30 is not known", causes.UNKNOWN_OPERATION),
+        ("invalid_request", "the target of a compare is not known", "invalid_request"),
+        ("unsupported", "operation 69 is not known here", causes.UNKNOWN_OPERATION),
+        ("unsupported", "operation 30 needs version 0.3.2 on every member", "unsupported"),
+        ("cluster_mismatch", "the client wants cluster 'a', this is 'b'", causes.OTHER_CLUSTER_NAME),
+        ("overloaded", "44 client connections, as many as client_connections_max", causes.TOO_MANY_CONNECTIONS),
+        ("overloaded", "this member is short of memory: 9 MiB are left", causes.SHORT_OF_MEMORY),
+        ("unreachable", "this member has no data, and waits to join the cluster: no quorum", causes.WAITS_TO_JOIN),
+        ("unreachable", f"{LOST} It is saving its data", causes.DIRECTORY_LOST),
+        ("unreachable", f"{LOST} Its files still exist: move the directory back", causes.DIRECTORY_MOVED),
+        ("unreachable", f"{LOST} Do not stop this process: it may hold the only copy", causes.DIRECTORY_NOT_SAVED),
+        ("permission_denied", "The user has no permission for this request.", causes.NO_KEY_PERMISSION),
+        # Released clients look for the same phrases in the messages of this version.
+        ("permission_denied", PermissionDenied.default_message, causes.NO_KEY_PERMISSION),
+        ("unreachable", protocol.WAITS_TO_JOIN, causes.WAITS_TO_JOIN),
+        ("unreachable", protocol.SECOND_CLUSTER, causes.SECOND_CLUSTER),
+        ("unreachable", protocol.DIRECTORY_LOST, causes.DIRECTORY_LOST),
+        ("unreachable", protocol.DIRECTORY_MOVED, causes.DIRECTORY_MOVED),
+        ("unreachable", protocol.NOT_SAVED_YET, causes.DIRECTORY_NOT_SAVED),
+    ],
+)
+def test_the_message_of_a_released_member_gives_its_cause(code, message, cause):
+    assert causes.cause_of(base.from_code(code, message, may_have_happened=False)) == cause
+
+
+def test_the_status_of_a_released_member_gives_its_causes():
+    row = {"errors": ["no_space: over the quota: n1", "no_space: the disk is full", "no_quorum"]}
+    assert causes.causes_of_row(row) == [causes.OVER_QUOTA, "no_space", "no_quorum"]
+
+
+def test_the_note_of_a_released_coordinator_says_who_leaves_or_stops():
+    assert read_note("leaving, and perhaps still saving: a")[1:] == (True, False)
+    assert read_note("1 of 2 nodes have come: a; not known to have stopped their workers: b")[1:] == (False, True)
+
+
+def test_no_error_of_raftkv_takes_its_message_from_its_docstring(project):
+    for file in (project / "raftkv" / "errors").glob("*.py"):
+        for node in ast.parse(file.read_text()).body:
+            if isinstance(node, ast.ClassDef):
+                assert "default_message" in {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}, (
+                    node.name
+                )
+
+
+def test_the_error_class_of_a_program_keeps_its_docstring_as_its_message(monkeypatch):
+    monkeypatch.setattr(base, "_BY_CODE", {})
+
+    class Own(RaftKVError):
+        """The model is missing."""
+
+        code = "own"
+
+    assert Own().message == "The model is missing."
