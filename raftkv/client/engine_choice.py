@@ -3,10 +3,10 @@
 An engine is imported when it is opened: the blocking client must start without asyncio, and both without gRPC.
 """
 
-from _weakref import ref  # `weakref` would be one more import for the command line
 from contextlib import contextmanager
 from os import environ
 from typing import TYPE_CHECKING, Any, Final, Iterator, TypeAlias
+from weakref import ref
 
 from raftkv.client.options import Options, Target, speaks_etcd
 from raftkv.client.sansio.endpoints import parse_endpoints

@@ -8,9 +8,9 @@ retry.py.
 """
 
 import asyncio
-from _thread import get_ident
 from collections import deque
 from os import getpid
+from threading import get_ident
 from typing import Any, Awaitable, Coroutine, Final, Protocol
 
 from raftkv.client.aio.connection import AsyncCall, Connection

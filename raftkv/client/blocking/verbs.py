@@ -23,6 +23,7 @@ from raftkv.client.results import (
     key_value_or_none,
     lease_info,
     member,
+    put_result,
     range_result,
     renewed_ttl,
     txn_result,
@@ -142,8 +143,7 @@ class Writes:
             PREV_KV if prev_kv else 0,
         ]
         answer = self._submit(command, self._write_kind, timeout)
-        # This equals PutResult(...), but saves the Python-level call of its constructor.
-        return tuple.__new__(PutResult, (answer[1], key_value_or_none(answer[2]) if answer[2] else None))
+        return put_result(answer)
 
     def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
         """Delete a key.

@@ -9,10 +9,10 @@ A restored memory snapshot keeps its process id and its threads. sansio/session.
 
 import os
 import sys
-from _thread import RLock
-from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
+from _thread import RLock  # gevent replaces `threading.RLock`, but not this class.
 from os import getpid
 from typing import Any, Protocol
+from weakref import WeakSet
 
 from raftkv.errors import NotHeld
 

@@ -6,7 +6,7 @@ skips `__exit__`, so the lock would stay held (python/cpython#148874). No handle
 """
 
 import sys
-from _thread import RLock
+from _thread import RLock  # `threading.RLock` is a function, which cannot be a base class.
 
 if sys.version_info >= (3, 14):
 

@@ -80,7 +80,7 @@ class ClientSession:
         if unacknowledged >= self.window:
             return 0
         if not unacknowledged:
-            if now > self._used_at + self.ttl_s / 2 or self.next_sequence > SEQUENCE_MAX:  # `is_stale`, inlined
+            if self.is_stale(now):
                 return 0
             if self._skips:
                 skipped = int.from_bytes(urandom(SKIP_BYTES))

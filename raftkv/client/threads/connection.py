@@ -10,13 +10,13 @@ call that uses it, and is free as soon as that call is over, even if it was neve
 answer is still outstanding is replaced.
 """
 
-import _socket
+import _socket  # The base class of a socket, which bypasses TLS and which gevent does not replace.
 import socket
 import threading
-from _thread import get_ident
-from _weakref import ref  # `weakref` would be one more import for the command line
+from threading import get_ident
 from time import monotonic
 from typing import Callable, Final
+from weakref import ref
 
 from raftkv.client.options import CONNECTIONS_MAX, Options
 from raftkv.client.process.name_lookup import note_accepting, resolve

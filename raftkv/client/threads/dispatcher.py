@@ -12,10 +12,10 @@ its sequence number only while it runs (`Borrower`). Whatever it failed to give 
 """
 
 import threading
-from _weakref import ref  # `weakref` would be one more import for the command line
 from os import getpid
 from time import monotonic, sleep
 from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
+from weakref import ref
 
 from raftkv.client.options import (
     Options,

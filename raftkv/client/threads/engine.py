@@ -4,9 +4,9 @@ An engine has a dispatcher for calls, watches, and a lease renewer. The base cla
 them in order; a subclass supplies them. client/engine.py documents the methods.
 """
 
-from _weakref import ref  # `weakref` would be one more import for the command line
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Callable, Final, Generic, Protocol, Sequence, TypeVar
+from weakref import ref
 
 from raftkv.client.options import Options
 from raftkv.client.sansio.endpoints import ClusterView

@@ -6,12 +6,12 @@ turn (key_queue.py). `AsyncParticipant._take` does the rest.
 `blocking/holding.py` forwards to this file.
 """
 
-from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Coroutine, Final, Literal, NoReturn, Self, TypeVar, overload
+from weakref import WeakSet
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error

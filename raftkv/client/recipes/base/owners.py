@@ -13,11 +13,11 @@ gets a warning. That is not an error, because another thread or task may release
 import os
 import sys
 import threading
-from _weakref import ref  # `weakref` would be one more import for the command line
 from contextvars import ContextVar
 from socket import gethostname
 from types import FrameType
 from typing import Any, Final, Iterator
+from weakref import ref
 
 from raftkv.client.sansio import own_entries
 from raftkv.client.sansio.debug_log import warn

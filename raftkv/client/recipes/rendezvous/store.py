@@ -367,7 +367,7 @@ class AsyncStore(PickledByArguments):
         deadline = self._deadline(timeout)
         if deadline.is_short and await self.check(keys):
             deadline = Deadline(self._kv._timeout_s)  # the values only have to be read
-        names = [key if type(key) is bytes else as_bytes(key) for key in keys]  # saves a function call per key
+        names = [as_bytes(key) for key in keys]
         values: list[bytes] = []
         for start in range(0, len(names), KEYS_PER_WAIT):
             part = names[start : start + KEYS_PER_WAIT]

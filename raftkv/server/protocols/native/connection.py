@@ -728,12 +728,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _update_reading(self) -> None:
         if self._transport is None or self._transport.is_closing():
             return
-        limits = self._limits
-        must_pause = (  # This is `_is_full`, inlined to save a call.
-            not self.takes_answers
-            or self._in_flight > limits.connection_in_flight_requests_max
-            or self._in_flight_bytes > limits.connection_in_flight_bytes_max
-        )
+        must_pause = self._is_full()
         # The socket is not read again until the deferred requests have been carried out. They are scheduled only once
         # the connection has sent enough answers to be within its limits.
         if self._waiting is not None:

@@ -6,8 +6,6 @@ keys added since the previous range read.
 """
 
 from bisect import bisect_left
-from collections import deque
-from itertools import islice
 from typing import Final
 
 from raftkv.common.units import Revision
@@ -96,8 +94,8 @@ class Overlay:
         if self.runs:
             self.runs.pop()
         for table in (self.head, self.past):
-            # A deque with maxlen=0 consumes the iterator in C, which is faster than a Python loop.
-            deque(islice(iter(table.popitem, None), min(events_max, len(table))), maxlen=0)
+            for _ in range(min(events_max, len(table))):
+                table.popitem()
         del self.log[-events_max:]
         return not (self.runs or self.log or self.head or self.past)
 
