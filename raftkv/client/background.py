@@ -62,9 +62,8 @@ def _are_threads_green() -> bool:
 def _running_loop(is_shared: bool) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
     if is_shared and fork.generation() in _green_loops:
         return _green_loops[fork.generation()]
-    fork.before_thread()
     loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, name="raftkv-background", daemon=True)
+    thread = fork.new_thread("raftkv-background", loop.run_forever)
     if is_shared:
         # Register the loop before starting the thread, because other greenlets run during the start.
         _green_loops[fork.generation()] = loop, thread

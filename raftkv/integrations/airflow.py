@@ -9,13 +9,13 @@ import asyncio
 import os
 import secrets
 import signal
-import threading
 from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
+from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
@@ -227,7 +227,7 @@ class PoolMixin(BaseOperator):
                 os.environ.update({f"RAFTKV_GRANT_{name}": str(value) for name, value in variables.items()})
                 context["grant"] = self._grant = grant
                 self.log.info("%s is granted, with token %d", grant.id, grant.token)
-                threading.Thread(target=self._stop_when_lost, args=(grant,), name="raftkv-lost", daemon=True).start()
+                fork.new_thread("raftkv-lost", self._stop_when_lost, grant).start()
                 return super().execute(context)
             except _GrantLost as stop:
                 raise LockLost(str(stop)) from stop

@@ -13,6 +13,7 @@ from typing import Callable, Final
 
 import torch.distributed as dist
 
+from raftkv.client.process import fork
 from raftkv.client.process.private_names import require
 from raftkv.common.thread_frames import innermost_frames
 
@@ -61,4 +62,4 @@ def _is_running(call: FrameType, thread: int) -> bool:
 
 def _in_background(call: Callable[[], None]) -> None:
     """Run `call` in a new thread. A finalizer can run in any thread, even a thread of the client that `call` closes."""
-    threading.Thread(target=call, name="raftkv-store-release", daemon=True).start()
+    fork.new_thread("raftkv-store-release", call).start()

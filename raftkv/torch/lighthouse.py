@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.client.client import connect
+from raftkv.client.process import fork
 from raftkv.client.recipes.rendezvous.torchft_quorum import (
     Options,
 )
@@ -85,7 +86,7 @@ class Lighthouse:
         self._started: Future[int] = Future()
         self._loop = asyncio.new_event_loop()
         self._task = self._loop.create_task(self._run(endpoints, client))
-        self._thread = threading.Thread(target=self._run_loop, name="raftkv-lighthouse", daemon=True)
+        self._thread = fork.new_thread("raftkv-lighthouse", self._run_loop)
         self._thread.start()
         try:
             self._port = self._started.result()

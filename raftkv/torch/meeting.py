@@ -13,12 +13,11 @@ that fails again and again does not accumulate keys.
 import logging
 import os
 import socket
-import threading
 from contextlib import suppress
 from typing import Callable, Final
 
 from raftkv.client.blocking.rendezvous import Store
-from raftkv.client.process import clock
+from raftkv.client.process import clock, fork
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.round import alive_prefix, round_prefix
@@ -122,7 +121,7 @@ def report_alive(kv: Client, run_id: str, round_: int, rank: int, ttl_s: float) 
             except RaftKVError:
                 clock.sleep(ttl_s / 3)  # the rank trains on, and is shown as missing meanwhile
 
-    threading.Thread(target=keep, name="raftkv-rank", daemon=True).start()
+    fork.new_thread("raftkv-rank", keep).start()
 
 
 def _draw_name() -> str:

@@ -120,7 +120,7 @@ def _close(channel: Any) -> None:
 
     gRPC itself waits without a limit, and a call that a signal handler has interrupted at its beginning never ends.
     """
-    closing = threading.Thread(target=channel.close, name="raftkv-close", daemon=True)
+    closing = fork.new_thread("raftkv-close", channel.close, is_brief=True)
     try:
         closing.start()
     except RuntimeError:  # the interpreter is exiting, or there are too many threads

@@ -11,6 +11,7 @@ import threading
 from queue import SimpleQueue
 from typing import Any, Callable, Iterator
 
+from raftkv.client.process import fork
 from raftkv.common.timed_queue import TimedQueue
 
 
@@ -21,7 +22,7 @@ class Stream:
         self._responses: TimedQueue[Any] = TimedQueue()  # the last item is None or an exception
         self._room: SimpleQueue[None] = SimpleQueue()
         self._ended: SimpleQueue[None] = SimpleQueue()
-        threading.Thread(target=self._run, args=(start,), name="raftkv-stream", daemon=True).start()
+        fork.new_thread("raftkv-stream", self._run, start).start()
 
     @classmethod
     def kept_open(cls, start: Callable[[Iterator[Any]], Any], first_requests: list[Any]) -> "Stream":
@@ -57,7 +58,7 @@ class Stream:
     def _run(self, start: Callable[[], Any]) -> None:
         try:
             call = start()
-            threading.Thread(target=self._read, args=(call,), name="raftkv-watch", daemon=True).start()
+            fork.new_thread("raftkv-watch", self._read, call).start()
         except Exception as error:
             self._responses.put(error)
             return

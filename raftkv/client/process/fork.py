@@ -9,9 +9,10 @@ A restored memory snapshot keeps its process id and its threads. sansio/session.
 
 import os
 import sys
+import threading
 from _thread import RLock  # gevent replaces `threading.RLock`, but not this class.
 from os import getpid
-from typing import Any, Protocol
+from typing import Any, Callable, Protocol
 from weakref import WeakSet
 
 from raftkv.errors import NotHeld
@@ -66,8 +67,20 @@ def register(inherited: Inherited) -> None:
     _registered.add(inherited)
 
 
-def before_thread() -> None:
-    """Call this before starting a thread that keeps running, because the program may fork beside it.
+def new_thread(
+    name: str, target: Callable[..., object], *arguments: object, is_brief: bool = False
+) -> threading.Thread:
+    """Make a thread of the client, which the caller starts. It is a daemon, so it never keeps the program from exiting.
+
+    A thread that `is_brief` serves one call and logs nothing, so it needs no preparation for forks.
+    """
+    if not is_brief:
+        _prepare_for_forks()
+    return threading.Thread(target=target, args=arguments, name=name, daemon=True)
+
+
+def _prepare_for_forks() -> None:
+    """Prepare for a thread that keeps running, because the program may fork beside it.
 
     Warns once if uWSGI will fork without the GIL. A worker that is forked while the thread runs then waits for the GIL
     for ever, before any Python code could notice it.

@@ -10,6 +10,8 @@ import socket
 import threading
 from typing import Any, Callable, Final, Sequence, TypeAlias
 
+from raftkv.client.process import fork
+
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 """As getaddrinfo gives it: family, kind, protocol, canonical name, socket address."""
 
@@ -27,7 +29,7 @@ class _Lookup:
 
     def start(self) -> None:
         try:
-            threading.Thread(target=self._run, name="raftkv-name-lookup", daemon=True).start()
+            fork.new_thread("raftkv-name-lookup", self._run, is_brief=True).start()
         except RuntimeError:  # no thread can be started, for example because the program is ending
             self._run()
 

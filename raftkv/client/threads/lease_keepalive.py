@@ -152,8 +152,7 @@ class LeaseRenewer:
             from raftkv.client.threads import lease_process
 
             self._process = lease_process.LeaseProcess(new_dispatcher, options.timeout_s)
-        fork.before_thread()
-        self.thread = threading.Thread(target=self._run, name="raftkv-leases", daemon=True)
+        self.thread = fork.new_thread("raftkv-leases", self._run)
         self.thread.start()
         at_exit.add(self)
 

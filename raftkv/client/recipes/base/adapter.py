@@ -22,7 +22,8 @@ from typing import (
     cast,
 )
 
-from raftkv.client.process.fork import before_thread, inherited_error
+from raftkv.client.process import fork
+from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio import tracing
@@ -158,13 +159,11 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
     """Run a coroutine in the background, and return its task. The blocking client uses a thread and returns None."""
     context = None if tracing.tracer is None else tracing.tracer.background_context()
     if is_blocking(kv):
-        import threading
 
         def target() -> None:
             return run(coroutine) if context is None else context.run(run, coroutine)
 
-        before_thread()
-        threading.Thread(target=target, name=name, daemon=True).start()
+        fork.new_thread(name, target).start()
         return None
     import asyncio
 

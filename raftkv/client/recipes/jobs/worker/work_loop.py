@@ -36,6 +36,7 @@ from typing import (
     cast,
 )
 
+from raftkv.client.process import fork
 from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
@@ -340,7 +341,7 @@ class _Threads(Generic[C]):
 
     def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
         # The threads are daemons, so that a second Ctrl-C ends the program.
-        threading.Thread(target=self._context.copy().run, args=(target, *arguments), name=name, daemon=True).start()
+        fork.new_thread(name, self._context.copy().run, target, *arguments).start()
 
     def _stop(self, grace: float) -> None:
         self._call.stop()
