@@ -5,10 +5,9 @@ thread runs in a copy of the handler's context, which can be found in the execut
 """
 
 from contextvars import Context, ContextVar
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Collection, Iterator
+from typing import TYPE_CHECKING, Any, Collection
 
-from raftkv.common.thread_frames import innermost_frames
+from raftkv.client.recipes.base.owners import running_work_items
 
 if TYPE_CHECKING:
     import asyncio
@@ -21,21 +20,12 @@ handler_mark: ContextVar[object] = ContextVar("handler_mark")
 def running_threads(mark: object) -> "list[Future[object]]":
     """The futures of the calls of `asyncio.to_thread` that were made with this mark and still run."""
     futures = []
-    for innermost in innermost_frames().values():
-        for frame in _stack(innermost):
-            if frame.f_code.co_qualname == "_WorkItem.run":
-                item = frame.f_locals.get("self")
-                call = getattr(item, "fn", None) or getattr(item, "task", [None])[0]  # `task` since Python 3.14
-                context = getattr(getattr(call, "func", None), "__self__", None)
-                if item is not None and isinstance(context, Context) and context.get(handler_mark) is mark:
-                    futures.append(item.future)
+    for item in running_work_items():
+        call = getattr(item, "fn", None) or getattr(item, "task", [None])[0]  # `task` since Python 3.14
+        context = getattr(getattr(call, "func", None), "__self__", None)
+        if isinstance(context, Context) and context.get(handler_mark) is mark:
+            futures.append(item.future)
     return futures
-
-
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 async def wait_for_threads(futures: "list[Future[object]]") -> None:

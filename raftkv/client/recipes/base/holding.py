@@ -7,11 +7,8 @@ turn (key_queue.py). `AsyncParticipant._take` does the rest.
 """
 
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Coroutine, Final, Literal, NoReturn, Self, TypeVar, overload
-from weakref import WeakSet
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
@@ -29,7 +26,7 @@ from raftkv.client.recipes.base.outages import (
     through_outages,
     while_valid,
 )
-from raftkv.client.recipes.base.owners import Thread, blocking_caller, current_task, program_frame
+from raftkv.client.recipes.base.owners import PlacesByOwner, Thread, blocking_caller, current_task
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
@@ -54,8 +51,6 @@ if TYPE_CHECKING:
     from raftkv.client.verbs import AsyncGuarded
 
 TTL_S: Final = 10.0
-BLOCKS_MAX: Final = 32
-"""How many enclosing blocks a context remembers. One that ends in another context is not removed."""
 
 T = TypeVar("T")
 
@@ -240,139 +235,6 @@ def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
     raise cls(f"{what} could not be acquired: {cause}", details=error.details) from error
 
 
-_enclosing: ContextVar[tuple[tuple["PlacesByOwner", OwnerPlace], ...]] = ContextVar("raftkv_blocks", default=())
-"""The `with` blocks that the caller is in, or in which its task was started, outermost first."""
-
-
-class PlacesByOwner:
-    """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
-
-    A task or thread holds only what it has acquired itself, with one exception: a caller that has never tried to
-    acquire through the object can inspect and release the place of the only owner. Examples are a thread that waits for
-    `lost`, and the teardown of a test fixture. A caller that has tried cannot do so, because it would write and release
-    under the token of another owner.
-
-    A task that was started inside a `with` block acts for that block alone. So it cannot use the token of the next
-    holder when it outlives the block.
-
-    `caller_id` returns the identity of the calling task or thread.
-    """
-
-    def __init__(self, caller_id: Callable[[], object]) -> None:
-        self.caller_id = caller_id
-        self._held: dict[object, OwnerPlace] = {}
-        self._blocks: dict[object, list[FrameType | None]] = {}
-        """The `with` blocks that each owner is in, by the frames that have their statements."""
-        self._owners: WeakSet[object] = WeakSet()
-        """The tasks or threads that have tried to acquire something."""
-
-    def enter(self) -> object:
-        """Record that the caller tries to acquire something, and return its identity as an owner."""
-        caller = self.caller_id()
-        if caller is not None:
-            self._owners.add(caller)
-        return caller
-
-    def of(self, owner: object) -> OwnerPlace | None:
-        """The place that this owner holds in this process, or None."""
-        held = self._held.get(owner)
-        return None if held is None or held.lease.is_inherited else held
-
-    def take_lost(self, owner: object) -> OwnerPlace | None:
-        """Remove and return the owner's place if it is lost, so that the owner can acquire again.
-
-        Inside a `with` block the place is kept, because the end of the block has to report the loss.
-        """
-        held = self.of(owner)
-        if held is None or owner in self._blocks or not held.watch.is_lost:
-            return None
-        return self._held.pop(owner, None)
-
-    def find(self, *, to_release: bool = False) -> tuple[object, OwnerPlace] | None:
-        """Return the caller and its place, or None if it holds nothing.
-
-        A caller that has never tried to acquire anything gets the owner that it acts for, if there is just one.
-        """
-        caller = self.caller_id()
-        held = self._held.get(caller)
-        if held is not None:
-            return caller, held
-        if caller is not None and caller in self._owners:
-            return None
-        for holdings, place in reversed(_enclosing.get()):
-            if holdings is self:
-                return (place.owner, place) if self._held.get(place.owner) is place else None
-        places = list(self._held.copy().values())
-        if len(places) > 1:
-            places = self._likely_places(places, to_release=to_release)
-        return (places[0].owner, places[0]) if len(places) == 1 else None
-
-    def _likely_places(self, places: list[OwnerPlace], *, to_release: bool) -> list[OwnerPlace]:
-        """Choose among the places of several owners for a call of a pool that continues the work of an earlier call."""
-        frame = program_frame()
-        if in_block := [place for place in places if frame in self._blocks.get(place.owner, ())]:
-            return in_block  # a generator goes on inside its `with` block
-        left = [place for place in places if owners.is_ended_call(place.owner) and place.owner not in self._blocks]
-        # Releasing a lost place first never takes a lock from a holder that still works.
-        if lost := [place for place in left if place.watch.is_lost]:
-            return lost[:1] if to_release else []
-        # Django gives each request a pool with one thread. Otherwise, as with threading.Semaphore, any share will do.
-        in_thread = [place for place in left if place.thread is Thread.current()]
-        return (in_thread or left)[:1] if to_release else in_thread
-
-    @property
-    def who(self) -> str:
-        """The end of the error message "... is not held by"."""
-        advice = "; if several hold it at once, give each an object of its own" if len(self._held) > 1 else ""
-        return f"this thread or task, but by another one{advice}" if self._held else "this object"
-
-    def add(self, owner: object, held: OwnerPlace) -> None:
-        """Record the owner's place, and forget the places that were inherited from a parent process."""
-        for other, inherited in list(self._held.items()):
-            if inherited.lease.is_inherited:
-                self._held.pop(other, None)
-        self._held[owner] = held
-
-    def remove(self, owner: object) -> None:
-        """Forget the owner's place."""
-        self._held.pop(owner, None)
-
-    def enter_block(self) -> None:
-        """Record that a `with` block of the caller begins."""
-        caller = self.caller_id()
-        self._blocks.setdefault(caller, []).append(program_frame())
-        # The calls of an executor's thread can share one context, so the next call would seem to be inside this block.
-        if (place := self._held.get(caller)) is not None and not owners.is_work_item(caller):
-            _enclosing.set((*_enclosing.get()[-BLOCKS_MAX:], (self, place)))
-
-    def exit_block(self) -> tuple[object, OwnerPlace] | None:
-        """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
-
-        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The frame
-        of the `with` statement then identifies the block. A program that calls the two methods itself has no such
-        statement, so its block is attributed to an owner that has lost its place, or else to the first owner.
-        """
-        owner = self.caller_id()
-        if owner not in self._blocks:
-            frame, blocks = program_frame(), self._blocks.copy()
-            candidates = [each for each, frames in blocks.items() if frame in frames] or blocks
-            owner = min(candidates, key=self._exit_order, default=owner)
-        enclosing = _enclosing.get()
-        if own := [at for at, (holdings, place) in enumerate(enclosing) if holdings is self and place.owner is owner]:
-            _enclosing.set(enclosing[: own[-1]] + enclosing[own[-1] + 1 :])
-        frames = self._blocks.get(owner, [])
-        del frames[-1:]
-        if not frames:
-            self._blocks.pop(owner, None)
-        held = self._held.get(owner)
-        return None if held is None else (owner, held)
-
-    def _exit_order(self, owner: object) -> int:
-        """The sort key for `exit_block`: 0 if the owner has lost its place, 1 if it holds it, 2 if it has none."""
-        held = self._held.get(owner)
-        return 2 if held is None else not held.watch.is_lost
-
-
 class AsyncParticipant(PickledByArguments):
     """The base class of the recipes in which each task or thread has a key on a lease.
 
@@ -397,7 +259,7 @@ class AsyncParticipant(PickledByArguments):
         self._ttl = ttl
         self._timeout = timeout
         self._lease = lease
-        self._holdings = PlacesByOwner(blocking_caller if is_blocking(kv) else current_task)
+        self._holdings: PlacesByOwner[OwnerPlace] = PlacesByOwner(blocking_caller if is_blocking(kv) else current_task)
 
     @property
     def held(self) -> bool:

@@ -16,15 +16,18 @@ import threading
 from contextvars import ContextVar
 from socket import gethostname
 from types import FrameType
-from typing import Any, Final, Iterator
-from weakref import ref
+from typing import Any, Callable, Final, Generic, Iterator, Protocol, TypeVar
+from weakref import WeakSet, ref
 
 from raftkv.client.sansio import own_entries
 from raftkv.client.sansio.debug_log import warn
+from raftkv.common.thread_frames import innermost_frames
 from raftkv.common.units import Revision
 
 HOLDS_MAX: Final = 10_000
 """A hold that is never released stays listed. So the list starts again at this length, which only costs a warning."""
+BLOCKS_MAX: Final = 32
+"""How many enclosing blocks a context remembers. One that ends in another context is not removed."""
 
 _holds: dict[bytes, dict[bytes, tuple[int, Any]]] = {}
 """The process id and the owner of each hold, by the recipe's prefix and the key."""
@@ -103,6 +106,14 @@ def _work_item() -> object:
     return None
 
 
+def running_work_items() -> Iterator[Any]:
+    """The calls that any thread runs now for a ThreadPoolExecutor."""
+    for innermost in innermost_frames().values():
+        for frame in stack(innermost):
+            if frame.f_code.co_qualname == "_WorkItem.run" and (item := frame.f_locals.get("self")) is not None:
+                yield item
+
+
 def current_task() -> Any:
     """The asyncio task that this thread runs now, or None."""
     asyncio = sys.modules.get("asyncio")
@@ -111,9 +122,9 @@ def current_task() -> Any:
     return None if asyncio is None or loop is None else asyncio.current_task(loop)
 
 
-def stack() -> Iterator[FrameType]:
-    """The frames of the caller, innermost first."""
-    frame: FrameType | None = sys._getframe(1)
+def stack(frame: FrameType | None = None) -> Iterator[FrameType]:
+    """This frame, or that of the caller, and the frames that have called it."""
+    frame = frame or sys._getframe(1)
     while frame is not None:
         yield frame
         frame = frame.f_back
@@ -160,3 +171,161 @@ def keys_of(owner: Any, prefix: bytes) -> list[bytes]:
 def warn_of_own_hold(what: str, token: Revision) -> None:
     """Log that the caller begins to wait for its own hold, which has this fencing token."""
     warn("waiting for %s, which this program itself already holds: release it, or call break_hold(%d)", what, token)
+
+
+class _Lease(Protocol):
+    @property
+    def is_inherited(self) -> bool: ...
+
+
+class _Watch(Protocol):
+    @property
+    def is_lost(self) -> bool: ...
+
+
+class Place(Protocol):
+    """What PlacesByOwner needs to know about one owner's hold (OwnerPlace in holding.py)."""
+
+    owner: object
+    thread: Thread
+
+    @property
+    def lease(self) -> _Lease: ...
+
+    @property
+    def watch(self) -> _Watch: ...
+
+
+P = TypeVar("P", bound=Place)
+
+_enclosing: ContextVar[tuple[tuple["PlacesByOwner[Any]", Any], ...]] = ContextVar("raftkv_blocks", default=())
+"""The `with` blocks that the caller is in, or in which its task was started, outermost first."""
+
+
+class PlacesByOwner(Generic[P]):
+    """Tracks what each task or thread holds through one recipe object, which they can share like a threading.Lock.
+
+    A task or thread holds only what it has acquired itself, with one exception: a caller that has never tried to
+    acquire through the object can inspect and release the place of the only owner. Examples are a thread that waits for
+    `lost`, and the teardown of a test fixture. A caller that has tried cannot do so, because it would write and release
+    under the token of another owner.
+
+    A task that was started inside a `with` block acts for that block alone. So it cannot use the token of the next
+    holder when it outlives the block.
+
+    `caller_id` returns the identity of the calling task or thread.
+    """
+
+    def __init__(self, caller_id: Callable[[], object]) -> None:
+        self.caller_id = caller_id
+        self._held: dict[object, P] = {}
+        self._blocks: dict[object, list[FrameType | None]] = {}
+        """The `with` blocks that each owner is in, by the frames that have their statements."""
+        self._owners: WeakSet[object] = WeakSet()
+        """The tasks or threads that have tried to acquire something."""
+
+    def enter(self) -> object:
+        """Record that the caller tries to acquire something, and return its identity as an owner."""
+        caller = self.caller_id()
+        if caller is not None:
+            self._owners.add(caller)
+        return caller
+
+    def of(self, owner: object) -> P | None:
+        """The place that this owner holds in this process, or None."""
+        held = self._held.get(owner)
+        return None if held is None or held.lease.is_inherited else held
+
+    def take_lost(self, owner: object) -> P | None:
+        """Remove and return the owner's place if it is lost, so that the owner can acquire again.
+
+        Inside a `with` block the place is kept, because the end of the block has to report the loss.
+        """
+        held = self.of(owner)
+        if held is None or owner in self._blocks or not held.watch.is_lost:
+            return None
+        return self._held.pop(owner, None)
+
+    def find(self, *, to_release: bool = False) -> tuple[object, P] | None:
+        """Return the caller and its place, or None if it holds nothing.
+
+        A caller that has never tried to acquire anything gets the owner that it acts for, if there is just one.
+        """
+        caller = self.caller_id()
+        held = self._held.get(caller)
+        if held is not None:
+            return caller, held
+        if caller is not None and caller in self._owners:
+            return None
+        for holdings, place in reversed(_enclosing.get()):
+            if holdings is self:
+                return (place.owner, place) if self._held.get(place.owner) is place else None
+        places = list(self._held.copy().values())
+        if len(places) > 1:
+            places = self._likely_places(places, to_release=to_release)
+        return (places[0].owner, places[0]) if len(places) == 1 else None
+
+    def _likely_places(self, places: list[P], *, to_release: bool) -> list[P]:
+        """Choose among the places of several owners for a call of a pool that continues the work of an earlier call."""
+        frame = program_frame()
+        if in_block := [place for place in places if frame in self._blocks.get(place.owner, ())]:
+            return in_block  # a generator goes on inside its `with` block
+        left = [place for place in places if is_ended_call(place.owner) and place.owner not in self._blocks]
+        # Releasing a lost place first never takes a lock from a holder that still works.
+        if lost := [place for place in left if place.watch.is_lost]:
+            return lost[:1] if to_release else []
+        # Django gives each request a pool with one thread. Otherwise, as with threading.Semaphore, any share will do.
+        in_thread = [place for place in left if place.thread is Thread.current()]
+        return (in_thread or left)[:1] if to_release else in_thread
+
+    @property
+    def who(self) -> str:
+        """The end of the error message "... is not held by"."""
+        advice = "; if several hold it at once, give each an object of its own" if len(self._held) > 1 else ""
+        return f"this thread or task, but by another one{advice}" if self._held else "this object"
+
+    def add(self, owner: object, held: P) -> None:
+        """Record the owner's place, and forget the places that were inherited from a parent process."""
+        for other, inherited in list(self._held.items()):
+            if inherited.lease.is_inherited:
+                self._held.pop(other, None)
+        self._held[owner] = held
+
+    def remove(self, owner: object) -> None:
+        """Forget the owner's place."""
+        self._held.pop(owner, None)
+
+    def enter_block(self) -> None:
+        """Record that a `with` block of the caller begins."""
+        caller = self.caller_id()
+        self._blocks.setdefault(caller, []).append(program_frame())
+        # The calls of an executor's thread can share one context, so the next call would seem to be inside this block.
+        if (place := self._held.get(caller)) is not None and not is_work_item(caller):
+            _enclosing.set((*_enclosing.get()[-BLOCKS_MAX:], (self, place)))
+
+    def exit_block(self) -> tuple[object, P] | None:
+        """Record the end of a `with` block. Returns the owner and its place, or None if the block has released it.
+
+        Web frameworks and test fixtures can end a block in another thread or task than the one that began it. The frame
+        of the `with` statement then identifies the block. A program that calls the two methods itself has no such
+        statement, so its block is attributed to an owner that has lost its place, or else to the first owner.
+        """
+        owner = self.caller_id()
+        if owner not in self._blocks:
+            frame, blocks = program_frame(), self._blocks.copy()
+            candidates = [each for each, frames in blocks.items() if frame in frames] or blocks
+            owner = min(candidates, key=self._exit_order, default=owner)
+        enclosing = _enclosing.get()
+        if own := [at for at, (holdings, place) in enumerate(enclosing) if holdings is self and place.owner is owner]:
+            _enclosing.set(enclosing[: own[-1]] + enclosing[own[-1] + 1 :])
+        frames = self._blocks.get(owner, [])
+        del frames[-1:]
+        if not frames:
+            self._blocks.pop(owner, None)
+        held = self._held.get(owner)
+        return None if held is None else (owner, held)
+
+    def _exit_order(self, owner: object) -> int:
+        """The sort key for `exit_block`: 0 if the owner has lost its place, 1 if it holds it, 2 if it has none."""
+        held = self._held.get(owner)
+        return 2 if held is None else not held.watch.is_lost
