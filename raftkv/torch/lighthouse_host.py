@@ -18,7 +18,7 @@ from typing import Any, Callable, Coroutine, Final, Iterable
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.kept_lease import AsyncKeptLease
-from raftkv.client.recipes.base.adapter import GuardedOperations
+from raftkv.client.recipes.base.operations import WriteOperations
 from raftkv.client.recipes.base.outages import Expiring, raise_if_replaced, while_valid
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.rendezvous.round import Round, RoundIncarnation
@@ -273,7 +273,7 @@ class JobHost:
             self._has_unwritten.clear()
             await self._has_unwritten.wait()
 
-    async def _commit(self, kv: GuardedOperations | AsyncClient, writes: Iterable[Operation]) -> None:
+    async def _commit(self, kv: WriteOperations | AsyncClient, writes: Iterable[Operation]) -> None:
         """Write, unless the generation has ended. Raises LockLost."""
         if not (await kv.txn().if_(self._generation.goes_on).then(*writes).commit()).succeeded:
             raise await self._generation.ended()

@@ -13,10 +13,11 @@ from functools import partial
 from typing import Any, Coroutine
 
 from raftkv.client.process.pickling import PickledByArguments
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read

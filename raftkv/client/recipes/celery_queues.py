@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 
 import msgpack
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.recipes.queue_search import key_pages
 from raftkv.client.results import KeyValue

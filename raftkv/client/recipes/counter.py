@@ -6,8 +6,8 @@ INCREMENT is one command of the replicated state machine, and a retried call ret
 """
 
 from raftkv.client.process.pickling import PickledByArguments
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import prefix_of
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer
 from raftkv.errors import InvalidRequest, NotANumber
 

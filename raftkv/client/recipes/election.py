@@ -13,11 +13,12 @@ from functools import partial
 from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTuple, TypeVar, cast
 
 from raftkv.client.process import at_exit
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
+from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
 from raftkv.client.recipes.base.holding import TTL_S, AsyncFencedRecipe, OwnerPlace
 from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, pause_or_raise
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause_or_raise
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.recipes.lock import LockQueue
@@ -160,7 +161,7 @@ class AsyncElection(AsyncFencedRecipe):
                     log.on_failure(error)
                     # Without a pause this could spin, because a campaign can succeed while the request of `work` keeps
                     # failing.
-                    await pause(self._kv, PAUSE_S)
+                    await runtime_of(self._kv).sleep(PAUSE_S)
                 elif not (was_lost and isinstance(error, (FencingTokenStale, LockLost))):
                     raise
             else:

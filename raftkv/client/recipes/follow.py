@@ -21,14 +21,16 @@ from typing import (
     Self,
     TypeVar,
     ValuesView,
+    cast,
     overload,
 )
 
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
-from raftkv.client.recipes.base.adapter import ClientOperations, blocking, new_event, run, start
+from raftkv.client.recipes.base.adapter import blocking, run, runtime_of
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.operations import ClientOperations, Watching
 from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.text_keys import Key, KeyDict, KeySet
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
@@ -53,7 +55,7 @@ class _Reader:
 
     def __init__(self, kv: ClientOperations, keys: set[bytes]) -> None:
         self.keys = keys
-        self.has_changes = new_event(kv)
+        self.has_changes = runtime_of(kv).event()
         self.has_changes.set()  # the first step yields the current keys, even if there are none
 
 
@@ -74,7 +76,7 @@ class _Copy:
         self.is_current = False
         self.readers: list[_Reader] = []
         self.lock = SignalSafeLock()
-        self.watch: AsyncWatch | None = None
+        self.watch: Watching | None = None
         self.task: Any = None  # the blocking client has a thread instead
         self.error: Exception | None = None
         self.is_closed = False
@@ -119,7 +121,7 @@ class _Copy:
         # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
         # in the middle of an import by another thread would leave the child with half of a module.
         await self._kv.watch(prefix=self._prefix).__aexit__(None, None, None)
-        self.task = start(self._kv, self._follow(outage), "raftkv-follow")
+        self.task = runtime_of(self._kv).spawn(self._follow(outage), "raftkv-follow")
 
     def _can_be_inherited_by(self, child: "_Copy") -> bool:
         is_of_parent = self.generation != child.generation and self._factory is child._factory
@@ -396,7 +398,7 @@ class AsyncFollow(_Following):
         """Also apply the changes that have arrived, without waiting for the turn of the task that does so."""
         shown = super()._current()
         if shown is not None and shown.watch is not None:
-            for batch in shown.watch._received():
+            for batch in cast("AsyncWatch", shown.watch)._received():
                 shown.apply_batch(batch)
         return shown
 

@@ -11,10 +11,10 @@ recognised by their wake-up key.
 from functools import partial
 from typing import Any, AsyncIterator, Final, Iterable, NamedTuple, Self, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, OwnerPlace
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import pause_or_raise
 from raftkv.client.recipes.base.owners import PlacesByOwner
 from raftkv.client.recipes.base.paging import ranges_of

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import owners
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import (
     CANDIDATE,
@@ -32,6 +32,7 @@ from raftkv.client.recipes.base.key_queue import (
     oldest_entry,
 )
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.owners import current_task, process_name
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys

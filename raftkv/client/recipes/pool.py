@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence, TypedDict,
 
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.process.pickling import PickledByArguments
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, new_event
+from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
-from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, pause, release, through_outages
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
@@ -335,7 +336,7 @@ class AsyncGrant(AsyncClaimBase):
         """The machine of each pool that has machines, by pool."""
         self.machine: str = self.machines.get(pool, "")
         """The granted machine of the pool on which `acquire` was called. Empty if that pool has no machines."""
-        self.preempted: asyncio.Event = new_event(lease.kv)
+        self.preempted: asyncio.Event = runtime_of(lease.kv).event()
         """An event that is set when the grant has reached its `max_run`, or is lost.
 
         After `max_run`, the cluster ends the grant when the pool's `notice` is over.
@@ -424,7 +425,7 @@ class AsyncGrant(AsyncClaimBase):
                 if isinstance(error, PermissionDenied) and await self._has_left_lease():
                     # The grant has ended, and its id now belongs to a request in a pool that this user cannot see.
                     break
-                await pause(lease.kv, min(PAUSE_S, lease.valid_for))
+                await runtime_of(lease.kv).sleep(min(PAUSE_S, lease.valid_for))
                 continue
             kv = found.kvs[0] if found is not None else None
             # A plain put detaches the key from the lease, and the value is then no longer the record of a grant.

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, AsyncIterator, Awaitable, Callable, Container, NamedTuple, Sequence, TypeAlias
 
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, start
+from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncClaimBase, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX as PRIORITY_MAX
@@ -32,7 +32,8 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, pause, release, through_outages, while_valid
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, release, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_duration
@@ -172,14 +173,14 @@ class DroppedClaims:
             self._due.append((Deadline(self.lease.valid_for), free))
             is_first = len(self._due) == 1
         if is_first:
-            start(self.lease.kv, self._free_all(), "raftkv-dropped")
+            runtime_of(self.lease.kv).spawn(self._free_all(), "raftkv-dropped")
 
     async def _free_all(self) -> None:
         lease = self.lease
         while lease.valid_for > 0:  # once the lease has ended, the cluster deletes the claims
             deadline, free = self._due[0]
             if not deadline.has_passed:
-                await pause(lease.kv, min(PAUSE_S, deadline.remaining_s))
+                await runtime_of(lease.kv).sleep(min(PAUSE_S, deadline.remaining_s))
                 continue
             with suppress(RaftKVError):
                 await while_valid(lease.kv, lease, "return a dropped item", free)

@@ -9,8 +9,8 @@ a valid job or item whose number is within the queue's counter `NAME/n`.
 
 from typing import Final
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import MARK, WAKE_UP_KEY
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.storage.keys import COUNTER_KEY, DOCUMENT_TABLE

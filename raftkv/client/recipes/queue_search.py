@@ -9,7 +9,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Any, AsyncIterator, Awaitable, Callable, Final, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, read
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get

@@ -12,9 +12,10 @@ import json
 from typing import Any, NamedTuple
 
 from raftkv.client.recipes.base import owners
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, OwnerPlace
 from raftkv.client.recipes.base.key_queue import delete_overwritten, entries_before, is_entry, is_overwritten
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.owners import process_name
 from raftkv.client.recipes.base.paging import ranges_of, read

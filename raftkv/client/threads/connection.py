@@ -10,7 +10,7 @@ call that uses it, and is free as soon as that call is over, even if it was neve
 answer is still outstanding is replaced.
 """
 
-import _socket  # The base class of a socket, which bypasses TLS and which gevent does not replace.
+import _socket  # It has the base class of sockets, which eventlet does not replace.
 import socket
 import threading
 from threading import get_ident

@@ -8,6 +8,7 @@ import ssl
 import pytest
 
 from raftkv.client.backup import is_of_another_cluster
+from raftkv.client.recipes.jobs.fleet.grants import PASSED_OVER
 from raftkv.client.recipes.rendezvous.round import round_ended
 from raftkv.client.recipes.rendezvous.torchrun.rules import read_note
 from raftkv.client.sansio.retry import (
@@ -136,3 +137,11 @@ def test_the_error_class_of_a_program_keeps_its_docstring_as_its_message(monkeyp
         code = "own"
 
     assert Own().message == "The model is missing."
+
+
+def test_the_reasons_of_a_pool_are_those_that_released_placers_compare():
+    assert PASSED_OVER == (
+        "over the quota of its tenant",
+        "behind an earlier request of its tenant",
+        "below the threshold",
+    )

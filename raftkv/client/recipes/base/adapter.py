@@ -1,6 +1,6 @@
 """Lets one implementation of a recipe serve both the asyncio client and the blocking client.
 
-A recipe is written as coroutines that call the asyncio client. For the blocking client, SyncAdapter wraps each blocking
+A recipe is written as coroutines that call ClientOperations. For the blocking client, SyncAdapter wraps each blocking
 method in a coroutine that never suspends. So `run` can complete a recipe's coroutine in one step, without an event
 loop. Leases and watches have adapters of their own. Nothing here imports asyncio for the blocking client.
 """
@@ -14,45 +14,34 @@ from typing import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Concatenate,
     Coroutine,
     Iterator,
+    ParamSpec,
     Self,
-    TypeAlias,
     TypeVar,
     cast,
 )
 
-from raftkv.client.process import fork
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.runtime import ASYNCIO, THREADS, Runtime
 from raftkv.client.results import TxnResult
-from raftkv.client.sansio import tracing
 from raftkv.client.sansio.requests import Bytes
 from raftkv.client.sansio.txn import Txn
 from raftkv.client.threads.dispatcher import run as run
 from raftkv.common.units import Revision
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
     import asyncio
 
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.sansio.watch_state import Event, WatchBatch
-    from raftkv.client.verbs import AsyncGuarded, AsyncVerbs
 
 T = TypeVar("T")
-
-_tasks: "set[asyncio.Task[None]]" = set()
-"""The tasks that `start` has created and that still run. An event loop has only weak references to its tasks."""
-
-
-# The types of the client as recipes see it. With the blocking client, a SyncAdapter takes their place.
-if TYPE_CHECKING:
-    ClientOperations: TypeAlias = AsyncVerbs
-    GuardedOperations: TypeAlias = AsyncGuarded
-else:
-    ClientOperations = GuardedOperations = Any
+P = ParamSpec("P")
 
 
 def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -135,44 +124,6 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
         run_or_abandon(kv, block.__aexit__(None, None, None))
 
 
-def new_event(kv: ClientOperations) -> "asyncio.Event":
-    """Create a threading event for the blocking client, or an asyncio event for the asyncio client."""
-    if is_blocking(kv):
-        from raftkv.client.threads.lease_keepalive import Event as ThreadsEvent
-
-        return cast("asyncio.Event", ThreadsEvent())
-    from raftkv.client.aio import lease_keepalive
-
-    return lease_keepalive.Event()
-
-
-async def let_tasks_run(kv: ClientOperations, turns: int = 1) -> None:
-    """Yield to other tasks for `turns` iterations of the event loop. Does nothing for the blocking client."""
-    if not is_blocking(kv):
-        import asyncio
-
-        for _ in range(turns):
-            await asyncio.sleep(0)
-
-
-def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str) -> Any:
-    """Run a coroutine in the background, and return its task. The blocking client uses a thread and returns None."""
-    context = None if tracing.tracer is None else tracing.tracer.background_context()
-    if is_blocking(kv):
-
-        def target() -> None:
-            return run(coroutine) if context is None else context.run(run, coroutine)
-
-        fork.new_thread(name, target).start()
-        return None
-    import asyncio
-
-    task = asyncio.get_running_loop().create_task(coroutine, context=context)
-    _tasks.add(task)
-    task.add_done_callback(_tasks.discard)
-    return task
-
-
 class LeaseHandle:
     """A kept lease of either client, as recipes use it.
 
@@ -235,8 +186,7 @@ class LeaseHandle:
         """End the lease if it is the recipe's own. The arguments and the result are those of KeptLease._end."""
         if not self.is_own:
             return None
-        ended = self.kept._end(key, create_revision)
-        return cast("int | None", ended) if is_blocking(self.kv) else await ended
+        return await runtime_of(self.kv).result(self.kept._end(key, create_revision))
 
 
 class _BlockingWatch:
@@ -268,6 +218,22 @@ class _BlockingWatch:
             yield batch
 
 
+def _forwarded(
+    operation: "Callable[Concatenate[ClientOperations, P], Awaitable[T]]",
+) -> "Callable[Concatenate[SyncAdapter, P], Coroutine[Any, Any, T]]":
+    """A method of SyncAdapter with the signature of `operation`.
+
+    It calls the client's method of that name with just the given arguments, so that a subclass keeps its override.
+    """
+    name = operation.__name__
+
+    async def call(self: "SyncAdapter", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = getattr(self.kv, name)(*args, **kwargs)
+        return result
+
+    return call
+
+
 class SyncAdapter(PickledByArguments):
     """Adapts a blocking client, or its guarded writes, to ClientOperations.
 
@@ -282,14 +248,30 @@ class SyncAdapter(PickledByArguments):
         self.own = threading.local()
         """In its attribute `lease`, each thread finds the last lease that it has created itself."""
 
-    def __getattr__(self, name: str) -> Any:
-        method = getattr(self.kv, name)
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            return method(*args, **kwargs)
-
-        setattr(self, name, call)
-        return call
+    put = _forwarded(ClientOperations.put)
+    delete = _forwarded(ClientOperations.delete)
+    delete_prefix = _forwarded(ClientOperations.delete_prefix)
+    put_if_absent = _forwarded(ClientOperations.put_if_absent)
+    increment = _forwarded(ClientOperations.increment)
+    append = _forwarded(ClientOperations.append)
+    _write = _forwarded(ClientOperations._write)
+    _read = _forwarded(ClientOperations._read)
+    _commit = _forwarded(ClientOperations._commit)
+    get = _forwarded(ClientOperations.get)
+    get_kv = _forwarded(ClientOperations.get_kv)
+    range = _forwarded(ClientOperations.range)
+    get_prefix = _forwarded(ClientOperations.get_prefix)
+    count = _forwarded(ClientOperations.count)
+    _wait_for = _forwarded(ClientOperations._wait_for)
+    lease_grant = _forwarded(ClientOperations.lease_grant)
+    lease_revoke = _forwarded(ClientOperations.lease_revoke)
+    lease_keep_alive_once = _forwarded(ClientOperations.lease_keep_alive_once)
+    lease_ttl = _forwarded(ClientOperations.lease_ttl)
+    ping = _forwarded(ClientOperations.ping)
+    auth_status = _forwarded(ClientOperations.auth_status)
+    user_get = _forwarded(ClientOperations.user_get)
+    role_get = _forwarded(ClientOperations.role_get)
+    _wait = _forwarded(ClientOperations._wait)
 
     @property
     def _timeout_s(self) -> float:
@@ -321,12 +303,7 @@ class SyncAdapter(PickledByArguments):
 
     def txn(self) -> Txn[Awaitable[TxnResult]]:
         """As the client's method. `commit` returns a coroutine."""
-
-        async def commit(command: Command, timeout: float | None) -> TxnResult:
-            result: TxnResult = self.kv._commit(command, timeout)
-            return result
-
-        return Txn(commit)
+        return Txn(self._commit)
 
     def guarded(self, key: Bytes, create_revision: Revision) -> "SyncAdapter":
         """As the client's method."""
@@ -343,6 +320,11 @@ class SyncAdapter(PickledByArguments):
         return _BlockingWatch(self.kv.watch(*args, **kwargs))
 
 
+def runtime_of(kv: ClientOperations) -> Runtime:
+    """The runtime in which the recipes of this client run."""
+    return THREADS if is_blocking(kv) else ASYNCIO
+
+
 def is_blocking(kv: object) -> bool:
     """Whether a recipe serves the blocking client."""
     return isinstance(kv, SyncAdapter)
@@ -350,6 +332,4 @@ def is_blocking(kv: object) -> bool:
 
 def blocking(kv: object) -> ClientOperations:
     """Wrap a blocking client so that recipes can call it like an asyncio client."""
-    adapter: Any = SyncAdapter(kv)
-    operations: ClientOperations = adapter
-    return operations
+    return SyncAdapter(kv)

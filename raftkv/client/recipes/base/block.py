@@ -10,9 +10,11 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generic, ParamSpec, Protocol, TypeVar
 
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
+from raftkv.client.recipes.base.adapter import is_blocking
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import Valid, is_temporary, release
 from raftkv.client.recipes.base.reports import warn
+from raftkv.client.recipes.base.runtime import ASYNCIO
 from raftkv.errors import ClientClosed, RaftKVError
 
 CANCELLED_WAIT_S: Final = 1.0
@@ -95,7 +97,7 @@ async def free_eventually(
         return await free()
     import asyncio
 
-    task = start(kv, free(), "raftkv-release")
+    task = ASYNCIO.spawn(free(), "raftkv-release")
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:

@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, Mapping, Sequence
 
 from raftkv.client.process.clock import monotonic
-from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, new_event, run, start
-from raftkv.client.recipes.base.outages import PAUSE_S, pause
+from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, run, runtime_of
+from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue
@@ -53,12 +53,9 @@ class ClaimWatch:
         self.is_over = False
         """Whether the holder has begun to release the hold. From then on, a deleted key is not a loss."""
         self._watch_from = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
-        self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: Any = None
-        if not is_blocking(self._kv):
-            from asyncio import get_running_loop
-
-            self._loop = get_running_loop()
+        self._loop = runtime_of(self._kv).loop()
+        if self._loop is not None:
             self._timer = self._loop.call_later(WATCHED_AFTER_S, self._begin) if has_timer else None
 
     @property
@@ -91,7 +88,7 @@ class ClaimWatch:
     def follow(self, watch: Coroutine[Any, Any, None]) -> None:
         """Start the holder's own watch at once, in place of the default one. That watch has to call `lose`."""
         self._start_watching()
-        self._task = start(self._kv, watch, "raftkv-grant")
+        self._task = runtime_of(self._kv).spawn(watch, "raftkv-grant")
 
     def end(self) -> None:
         """Stop watching, because the holder releases the hold. Call this before the request that deletes the key."""
@@ -137,7 +134,7 @@ class ClaimWatch:
 
     def _ensure_event(self) -> "asyncio.Event":
         if not self._events:
-            event: Any = new_event(self._kv)
+            event: Any = runtime_of(self._kv).event()
             # The lease can be known to be lost before the watch wakes up.
             event.is_due = lambda _: self.is_lost
             self._events.setdefault(0, event)
@@ -154,7 +151,7 @@ class ClaimWatch:
         self._start_watching()
         revision = run(self._check()) if is_blocking(self._kv) else None
         if not self._is_lost:
-            self._task = start(self._kv, self._watch(revision), "raftkv-claim")
+            self._task = runtime_of(self._kv).spawn(self._watch(revision), "raftkv-claim")
 
     async def _check(self) -> Revision:
         """Read the keys, and set the event if the hold is lost. Returns the read's revision, or 0 if it failed."""
@@ -187,7 +184,7 @@ class ClaimWatch:
                 if not self.is_over:
                     self.lose()
             except RaftKVError:  # a refused wait says nothing about the keys
-                await pause(self._kv, min(PAUSE_S, self._lease.valid_for))
+                await runtime_of(self._kv).sleep(min(PAUSE_S, self._lease.valid_for))
             else:
                 assert found is not None, "there is no deadline"
                 seen = found.revision

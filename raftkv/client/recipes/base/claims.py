@@ -10,11 +10,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Collection, Mapping, Self, TypeVar, cast
 
 from raftkv.client.process.pickling import PickledByArguments, refuse_pickle
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
 from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_reachable, check_seconds
@@ -226,7 +227,7 @@ class AsyncClaimBase:
             NotHeld: The caller is a forked child of the holder.
         """
         self._lease.check_process()
-        guarded = self._lease.kv if kv is None else kv
+        guarded: Any = self._lease.kv if kv is None else kv
         for key, token in self._keys.items():
             guarded = guarded.guarded(key, token)
         if self._void_reason is not None:

@@ -8,16 +8,30 @@ turn (key_queue.py). `AsyncParticipant._take` does the rest.
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Coroutine, Final, Literal, NoReturn, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Final,
+    Literal,
+    NoReturn,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import owners
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
+from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, runtime_of
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import (
     Expiring,
     is_temporary,
@@ -26,7 +40,7 @@ from raftkv.client.recipes.base.outages import (
     through_outages,
     while_valid,
 )
-from raftkv.client.recipes.base.owners import PlacesByOwner, Thread, blocking_caller, current_task
+from raftkv.client.recipes.base.owners import PlacesByOwner, Thread, current_task
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
@@ -259,7 +273,7 @@ class AsyncParticipant(PickledByArguments):
         self._ttl = ttl
         self._timeout = timeout
         self._lease = lease
-        self._holdings: PlacesByOwner[OwnerPlace] = PlacesByOwner(blocking_caller if is_blocking(kv) else current_task)
+        self._holdings: PlacesByOwner[OwnerPlace] = PlacesByOwner(runtime_of(kv).caller)
 
     @property
     def held(self) -> bool:
@@ -472,7 +486,7 @@ class AsyncFencedRecipe(AsyncParticipant):
         """
         place = self._owned()
         client: ClientOperations = self._kv if kv is None else kv
-        return client.guarded(place.key, place.token)
+        return cast("AsyncGuarded", client.guarded(place.key, place.token))
 
     async def break_hold(self, token: Revision) -> bool:
         """End the hold that has this fencing token, whichever client has it.

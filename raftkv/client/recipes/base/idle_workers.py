@@ -14,8 +14,9 @@ import re
 from contextlib import suppress
 from typing import Container, Final
 
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import release
 from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys

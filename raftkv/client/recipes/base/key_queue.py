@@ -9,8 +9,8 @@ would ever delete the key. So a waiter deletes such an overwritten entry before 
 
 from typing import AsyncIterator, Container, Final
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_

@@ -11,8 +11,8 @@ Recipes apply these rules themselves, so the command line and the adapters need 
 from contextlib import suppress
 from typing import Awaitable, Callable, Final, Protocol, TypeVar
 
-from raftkv.client.process import clock
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
+from raftkv.client.recipes.base.adapter import runtime_of
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.sansio.retry import REPLACED
 from raftkv.errors import (
@@ -78,14 +78,6 @@ async def raise_if_replaced(kv: ClientOperations, error: RaftKVError) -> None:
     raise error
 
 
-async def pause(kv: ClientOperations, seconds: float) -> None:
-    """Sleep in the way of this client: the blocking client blocks its thread, the asyncio client only its task."""
-    if is_blocking(kv):
-        clock.sleep(seconds)
-    else:
-        await clock.sleep_async(seconds)
-
-
 async def through_outages(
     kv: ClientOperations, deadline: Deadline, what: str, attempt: Callable[[], Awaitable[T]]
 ) -> T:
@@ -112,7 +104,7 @@ async def pause_or_raise(kv: ClientOperations, deadline: Deadline, what: str, er
         raise error
     deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
     deadline.log.on_failure(error)
-    await pause(kv, min(PAUSE_S, deadline.remaining_s))
+    await runtime_of(kv).sleep(min(PAUSE_S, deadline.remaining_s))
     if deadline.has_passed:
         raise error
 
@@ -130,7 +122,7 @@ async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Cal
             if not is_temporary(error) or held.valid_for <= 0:
                 raise
             log.on_failure(error)
-            await pause(kv, min(PAUSE_S, held.valid_for))
+            await runtime_of(kv).sleep(min(PAUSE_S, held.valid_for))
 
 
 async def release(
@@ -164,4 +156,4 @@ def repeat_in_background(
             await while_valid(kv, held, what, attempt)
 
     if held.valid_for > 0:
-        start(kv, repeat(), "raftkv-release")
+        runtime_of(kv).spawn(repeat(), "raftkv-release")

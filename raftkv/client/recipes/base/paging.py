@@ -7,7 +7,7 @@ member would have to read all of them.
 
 from typing import AsyncIterator, Awaitable, Final
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.results import KeyValue, RangeResult, TxnResult
 from raftkv.client.sansio.txn import Operation, Range, Txn
 from raftkv.common.units import Revision

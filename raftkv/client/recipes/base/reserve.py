@@ -8,7 +8,7 @@ members can be downgraded to a version that does not know that command.
 
 from typing import Any
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.results import GrantedLease, TxnResult, granted_lease, txn_result
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import Txn

@@ -9,7 +9,8 @@ from functools import partial, wraps
 from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
 
 from raftkv.client.process.clock import monotonic
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import SHORT_WAIT_S, Bytes, Until, check_number, has_run_out

@@ -12,12 +12,12 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.reports import as_text, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs.model.job import (

@@ -16,8 +16,9 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Iterable, Iterator, NamedTuple, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, let_tasks_run
+from raftkv.client.recipes.base.adapter import is_blocking, runtime_of
 from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.jobs.model.document import as_json, encode
 from raftkv.client.recipes.jobs.model.job import (
@@ -322,7 +323,7 @@ class Submitter:
                 after = [exists(self._table.job_key(previous[-1].jobs[-1].id)) for previous, _ in sent]
                 sent.append((batch, asyncio.create_task(self._commit(batch, call, after))))
                 # One turn for the task, and one for the connection that sends its request.
-                await let_tasks_run(self._table.kv, turns=2)
+                await runtime_of(self._table.kv).let_tasks_run(iterations=2)
                 if after:
                     await finish_oldest()
             await finish_oldest()

@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.lease_schedule import AT_RISK_BEFORE_END
 from raftkv.errors import LeaseNotFound

@@ -18,7 +18,8 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.process.pickling import PickledByArguments
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.operations import ClientOperations, WriteOperations
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import check_seconds
 from raftkv.client.sansio.txn import Compare, CreateRevision, Get, Operation, Put, missing
@@ -44,7 +45,7 @@ class RoundIncarnation(NamedTuple):
     lease: LeaseHandle
     token: Revision
     """The revision at which the incarnation started. It is the fencing token of all its writes."""
-    kv: GuardedOperations
+    kv: WriteOperations
     """Write operations that the cluster refuses once this incarnation has ended."""
 
 

@@ -16,8 +16,8 @@ import re
 from contextlib import suppress
 from typing import Final, NamedTuple, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.outages import pause
+from raftkv.client.recipes.base.adapter import runtime_of
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.lock import AsyncLock
 from raftkv.client.recipes.queue_search import readable_ranges
@@ -123,7 +123,7 @@ async def close_run(kv: ClientOperations, run: str, reason: str) -> bool:
     if has_generation:
         await generation.close(reason)
     if had_old_lighthouse:
-        await pause(kv, _OLD_REJOIN_S)
+        await runtime_of(kv).sleep(_OLD_REJOIN_S)
         if await _has_old_lighthouse(kv, run):
             raise Unsupported(
                 f"job {run!r} goes on: a lighthouse of version 0.3.2 or older has started it again. It stops only if "

@@ -23,9 +23,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
 from raftkv.client.process.pickling import PickledByArguments
-from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause
+from raftkv.client.recipes.base.operations import ClientOperations, WriteOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds, repeat_wait
 from raftkv.client.recipes.rendezvous.round import RANKS, RANKS_BYTES_MAX, REPORTS_RANKS, Round, RoundIncarnation
@@ -677,7 +678,7 @@ class AsyncStore(PickledByArguments):
         result: T = await (request() if self._repeater is None else self._repeater(request, is_repeatable))
         return result
 
-    async def _write(self, write: Callable[[GuardedOperations], Awaitable[T]]) -> T:
+    async def _write(self, write: Callable[[WriteOperations], Awaitable[T]]) -> T:
         """Write in the incarnation of the round that this client is in. Raises LockLost when it has ended."""
         current = await self._request(self._round.incarnation)
         try:
@@ -728,7 +729,7 @@ class AsyncStore(PickledByArguments):
             except RaftKVError as error:
                 if not is_temporary(error):
                     raise
-            await pause(self._kv, min(PAUSE_S, deadline.remaining_s))
+            await runtime_of(self._kv).sleep(min(PAUSE_S, deadline.remaining_s))
             if deadline.has_passed:
                 return None
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.rendezvous.round import PREFIX, REASON, RECORD_TTL_S, closed_key, record_close
 from raftkv.client.recipes.rendezvous.torchft_quorum import LEAD, QUORUM, SUFFIX, job_prefix

@@ -16,7 +16,8 @@ from functools import partial
 from typing import Any, Awaitable, Callable, Final, Iterable, Mapping, Sequence, TypeVar
 
 from raftkv.client.process.clock import monotonic
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline

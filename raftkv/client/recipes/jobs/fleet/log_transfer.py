@@ -17,8 +17,8 @@ import zlib
 from contextlib import suppress
 from typing import Any, Container, Final, Mapping
 
-from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.outages import pause
+from raftkv.client.recipes.base.adapter import runtime_of
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.log_files import PIECE_BYTES, Piece, Wanted, read_piece, token_of
@@ -77,7 +77,7 @@ async def fetch_piece(
                 raise LogUnavailable(
                     f"{machine} does not answer: it has just failed, or its worker is too old to send logs"
                 )
-            await pause(kv, pause_s)
+            await runtime_of(kv).sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_S_MAX)
     except PermissionDenied:
         raise LogUnavailable(f"asking {machine} for it needs the right to write the queue") from None

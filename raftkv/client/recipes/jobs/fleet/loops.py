@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine
 
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.outages import PAUSE_S, pause, raise_if_replaced
+from raftkv.client.recipes.base.adapter import runtime_of
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, raise_if_replaced
 from raftkv.client.recipes.base.waiting import OutageLog
 from raftkv.client.recipes.jobs.storage.keys import FleetKeys
 from raftkv.client.sansio.txn import Put
@@ -33,7 +34,7 @@ async def keep_trying(
         except RaftKVError as error:
             await raise_if_replaced(kv, error)
             log.on_failure(error)
-            await pause(kv, PAUSE_S)
+            await runtime_of(kv).sleep(PAUSE_S)
 
 
 @asynccontextmanager

@@ -13,10 +13,11 @@ from typing import Any, Awaitable, Callable, Collection, Final, Mapping, NamedTu
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import LeaseHandle, runtime_of
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IDLE_S, UPKEEP_S
-from raftkv.client.recipes.base.outages import PAUSE_S, pause, through_outages, while_valid
+from raftkv.client.recipes.base.operations import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
@@ -237,7 +238,7 @@ class Machine:
             raise
         except RaftKVError:
             self._available_since = max(self._available_since, monotonic())
-            await pause(self._kv, PAUSE_S)
+            await runtime_of(self._kv).sleep(PAUSE_S)
             return True
         return has_jobs and monotonic() < max(self._busy_at, self._available_since) + OFFER_S_MAX
 

@@ -18,7 +18,7 @@ import json
 from hashlib import blake2b
 from typing import Any, Container, Final, Mapping, NamedTuple, Sequence, TypeAlias
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.jobs.model.job import Job, machine_of
 from raftkv.client.recipes.jobs.model.options import RUNS_COMMANDS
 from raftkv.client.recipes.jobs.placement.amounts import Amounts, fits, numbers_of

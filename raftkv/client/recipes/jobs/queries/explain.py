@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.model.job import (
     CANCELLED,

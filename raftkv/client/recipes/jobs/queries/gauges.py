@@ -2,8 +2,8 @@
 
 from typing import Final, Iterable, Mapping, NamedTuple
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.model.job import QUEUED, RUNNING, SUCCEEDED, as_id, is_queue_name
 from raftkv.client.recipes.jobs.storage.entries import INDEXED_STATES, entries_prefix

@@ -3,8 +3,8 @@
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, pages, read
 from raftkv.client.recipes.jobs.storage.keys import DOCUMENT_TABLE, MACHINE_FAILURE_TABLE, WORKER_TABLE
 from raftkv.client.recipes.jobs.storage.table import JobTable

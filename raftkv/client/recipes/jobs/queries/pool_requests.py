@@ -3,7 +3,7 @@
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.jobs.model.job import QUEUED, as_id
 from raftkv.client.recipes.jobs.placement.records import kind_of, request_id
 from raftkv.client.recipes.jobs.storage.keys import CLAIM_TABLE, WORKER_TABLE, FleetKeys

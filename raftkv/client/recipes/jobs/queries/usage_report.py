@@ -5,8 +5,8 @@ from collections import defaultdict
 from datetime import date
 from typing import Any, Final, Iterable, Mapping, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.storage.keys import COUNTER_KEY, USAGE_TABLE
 from raftkv.client.recipes.jobs.storage.usage import in_steps, read_usage, summed

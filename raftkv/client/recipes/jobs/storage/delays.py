@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.jobs.model.job import Job, as_id
 from raftkv.client.recipes.jobs.storage.keys import BUCKET_TABLE, CLOCK_TABLE, DELAYED_TABLE

@@ -14,7 +14,7 @@ A followed job also has a key in `raftkv.followed/` until it succeeds, because a
 import re
 from typing import Final, Iterable, NamedTuple, Protocol, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, pages, read
 from raftkv.client.recipes.jobs.model.job import ENDED, NO_WORKER, SUCCEEDED, Job, as_id
 from raftkv.client.recipes.jobs.model.label_entries import LABEL, is_label_entry

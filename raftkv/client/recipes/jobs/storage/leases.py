@@ -23,8 +23,8 @@ from typing import Final, Iterable, NamedTuple
 
 from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.jobs.storage.keys import KEEP_TABLE
 from raftkv.client.results import KeyValue

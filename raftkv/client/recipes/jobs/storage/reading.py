@@ -2,8 +2,8 @@
 
 from typing import Final, Sequence
 
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.storage.keys import JobKeys

@@ -10,8 +10,8 @@ from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, S
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs.model.job import (
     DOCUMENT_BYTES_MAX,

@@ -18,7 +18,8 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from typing import Any, AsyncIterator, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypeVar
 
-from raftkv.client.recipes.base.adapter import ClientOperations, let_tasks_run
+from raftkv.client.recipes.base.adapter import runtime_of
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, read
 from raftkv.client.recipes.jobs.model.job import NAME_BYTES_MAX, RUNNING, Job, shortened
 from raftkv.client.recipes.jobs.storage.keys import USAGE_RECORD_TABLE, USAGE_SUM_TABLE
@@ -189,7 +190,7 @@ async def in_steps(kv: ClientOperations, items: Iterable[_T]) -> AsyncIterator[_
     for number, item in enumerate(items, 1):
         yield item
         if not number % ITEMS_PER_STEP:
-            await let_tasks_run(kv)
+            await runtime_of(kv).let_tasks_run()
 
 
 def day_of(time_s: float) -> date:

@@ -14,11 +14,10 @@ import math
 import os
 from collections import Counter
 from contextlib import suppress
-from functools import partial
 from typing import Awaitable, Callable, Final, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic, time
-from raftkv.client.recipes.base.adapter import let_tasks_run
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs.model.job import (
@@ -189,7 +188,7 @@ class Upkeep:
 
     async def _check_cron(self) -> int:
         """Create the due runs of the jobs with `cron`, unless the leader does that. Returns the number of runs."""
-        return await CronCheck(self._table, is_leader=False).run(partial(let_tasks_run, self._table.kv))
+        return await CronCheck(self._table, is_leader=False).run(runtime_of(self._table.kv).let_tasks_run)
 
     async def check_cron_as_leader(self, pause: Callable[[], Awaitable[None]]) -> None:
         """Create the due runs of the jobs with `cron` by this process's clock.

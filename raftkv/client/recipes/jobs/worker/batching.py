@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Callable, Final, Protocol, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, start
+from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.base.runtime import ASYNCIO
 from raftkv.client.recipes.jobs.model.job import Job
 from raftkv.client.recipes.jobs.storage.table import Change, JobTable, Written
 from raftkv.client.recipes.jobs.worker.read_ahead import Partition, ReadAhead
@@ -143,7 +144,7 @@ class Batcher:
         # The task starts in the next iteration of the event loop, so it includes all handlers that end in this
         # iteration.
         if self.task is None or self.task.done():
-            self.task = started = start(self._table.kv, self._send(), "raftkv-batch")
+            self.task = started = ASYNCIO.spawn(self._send(), "raftkv-batch")
             self._sent = _event_at_end(started)
         task = self.task
         assert task is not None and self._sent is not None, "it was just started"

@@ -9,7 +9,7 @@ from typing import (
 )
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import new_event
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.claims import AsyncClaimBase
 from raftkv.client.recipes.base.outages import is_temporary
@@ -67,7 +67,7 @@ class AsyncJobClaim(AsyncClaimBase):
         self._entry = attempt.claim
         # The other workers of a job can change the attempt.
         self._known = Known(attempt if attempt.job.workers == 1 else None, None if call is None else call.batcher)
-        self._stopping = new_event(started.lease.kv)
+        self._stopping = runtime_of(started.lease.kv).event()
         self._is_taken_back = False
         """Whether `work` has set `lost`, because it was stopped and its grace period is over."""
         self.job: Job = detached(attempt.job)  # the report writes the original

@@ -11,9 +11,9 @@ from typing import Awaitable, Callable, Collection, Iterable, Mapping, NamedTupl
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import pages, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys

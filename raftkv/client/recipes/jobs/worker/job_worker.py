@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from functools import partial
 
-from raftkv.client.recipes.base.adapter import let_tasks_run
+from raftkv.client.recipes.base.adapter import runtime_of
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.claims import SharedLease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
@@ -67,7 +67,7 @@ class JobWorker:
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
                 # One turn starts the task of the job, and the second turn starts the task of its handler.
-                await let_tasks_run(self.table.kv, turns=2)
+                await runtime_of(self.table.kv).let_tasks_run(iterations=2)
                 # The coordinator of the idle workers keeps that role while it has a free slot. This saves the writes
                 # for giving up the role and taking it again.
                 if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:

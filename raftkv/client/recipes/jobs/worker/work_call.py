@@ -8,8 +8,9 @@ import threading
 from contextvars import ContextVar
 from typing import Any, Protocol, cast
 
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, new_event, run
+from raftkv.client.recipes.base.adapter import is_blocking, run, runtime_of
 from raftkv.client.recipes.base.idle_workers import IdleWorker
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.jobs.worker.batching import Batcher, Slots
 
 
@@ -27,12 +28,12 @@ class WorkCall:
         self._stop = stop
         self._is_stopped = False
         self._thread = threading.current_thread()
-        self._loop = _running_loop(kv)
+        self._loop = runtime_of(kv).loop()
         self.client: Any = cast(Any, kv).kv if is_blocking(kv) else kv
         self.is_signalled = False
         """Whether the call has received SIGTERM or Ctrl-C."""
         self.process_id = os.getpid()
-        self.ended = new_event(kv)
+        self.ended = runtime_of(kv).event()
         self.closes = is_blocking(kv)
         """Whether the call revokes the worker's lease when it ends."""
         self.closes_client = False
@@ -70,7 +71,7 @@ class WorkCall:
     @property
     def is_reachable(self) -> bool:
         """Whether the call runs in this process and, with asyncio, in this event loop."""
-        return self.process_id == os.getpid() and self._loop is _running_loop(self._kv)
+        return self.process_id == os.getpid() and self._loop is runtime_of(self._kv).loop()
 
     @property
     def waits_for_caller(self) -> bool:
@@ -95,14 +96,6 @@ claiming_for: ContextVar[WorkCall | None] = ContextVar("claiming_for", default=N
 """The call for which this thread or task claims a job."""
 handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=None)
 """The call whose handler runs in this thread or task."""
-
-
-def _running_loop(kv: ClientOperations) -> object:
-    if is_blocking(kv):
-        return None
-    import asyncio
-
-    return asyncio.get_running_loop()
 
 
 async def _end_calls(client: object) -> bool:

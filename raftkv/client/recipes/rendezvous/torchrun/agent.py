@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Awaitable, Callable, Final, TypeVar
 
 from raftkv.client.process.clock import monotonic
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.rendezvous.round import Round, round_ended

@@ -9,7 +9,7 @@ from typing import Callable, Final
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.rendezvous.torchrun.node import Node, unpack_node
 from raftkv.client.recipes.rendezvous.torchrun.record_copy import RecordCopy

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable
 
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.rendezvous.torchrun.coordinator import Coordinator

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.rendezvous.torchrun.older import PICKLE_START, TorchrunRecord
@@ -78,7 +78,7 @@ class RecordCopy:
     async def _begin(self, entry: KeyValue | None, ended: Run | None) -> None:
         """Write a new generation in place of `entry`, unless another agent is faster."""
         generation = self._candidate = self._candidate or draw_lease_id()
-        stored = await self._kv.get(self.keys.last_round, b"")
+        stored = await self._kv.get(self.keys.last_round) or b""
         # Older versions keep the number only in their record.
         in_record = 0 if entry is None else TorchrunRecord.unpack(entry.value)[0].round
         last_round = max(int(stored) if stored.isdigit() else 0, in_record)

@@ -1,7 +1,7 @@
 """What an operator sees of a run of torchrun, and how it is closed."""
 
 from raftkv.client.recipes.base import reserve
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.operations import ClientOperations
 from raftkv.client.recipes.base.paging import pages
 from raftkv.client.recipes.rendezvous.model import (
     GONE,
