@@ -1,7 +1,7 @@
 """The results of the client's methods, and the functions that build them from the items of an answer.
 
 Results are named tuples: those are built in a third of a dataclass's time, are immutable, and need no import that
-would delay the command line. KeyValue has its fields in wire order (wire/commands.py), so `KeyValue(*items)` decodes
+would delay the command line. KeyValue has its fields in wire order (wire/layouts.py), so `KeyValue(*items)` decodes
 it.
 """
 

@@ -4,80 +4,17 @@ A command is a list whose first item is its operation. The same list goes from t
 into apply; nothing is copied or rebuilt per request. Operation numbers are stored on disk, so never reuse one. Add new
 items only at the end of a command, under a new BATCH_VERSION. Each new write needs a row in wire/versions.py.
 
-Position 1 holds the session sequence of a write (0: no session), or the flags of a read.
+Position 1 holds the session sequence of a write (0: no session), or the flags of a read. An answer begins with OK or
+FAILED. layouts.py and admin_layouts.py name all other fields.
+"""
 
-| command | items |
-|---|---|
-| PUT | op, seq, key, value, lease, flags (PREV_KV, IGNORE_VALUE, IGNORE_LEASE) |
-| DELETE_RANGE | op, seq, key, range_end, flags (PREV_KV) |
-| TXN | op, seq, compares, success, failure; an operation in a branch is PUT, DELETE_RANGE, RANGE or TXN with seq 0 |
-| INCREMENT | op, seq, key, delta[, lease if the key is created]; the value is decimal text, a missing key counts as 0, an existing key keeps its lease |
-| APPEND | op, seq, key, value[, lease if the key is created]; a missing key counts as empty, an existing key keeps its lease |
-| LEASE_GRANT | op, seq, lease id (0: random), ttl_ms (raised to the minimum) |
-| LEASE_REVOKE | op, seq, lease id |
-| GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, applied only if each key was created at that revision |
-| TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again under the new prefix, without a lease |
-| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, applied from a reserve despite a NOSPACE alarm, an exhausted role quota or a shortage of leases. The leader refuses it when the reserve is used up |
-| COMPACT | op, seq, revision: older versions are deleted and cannot be read any more |
-| PUBLISH_MEMBER | op, 0, node_id, name, incarnation, client_address, peer_address, version[, priority to lead] (proposed by members only) |
-| EXPIRE_SESSIONS | op, 0 (proposed by the leader only): delete the sessions that have expired at the entry's time |
-| EXPIRE_LEASES | op, 0, term, [lease id, ...] (proposed by the leader of that term; ignored in an entry of another term) |
-| CHECKPOINT_LEASES | op, 0, term, [[lease id, remaining_ms], ...] (as EXPIRE_LEASES): the remaining time that a new leader grants them |
-| CREATE_CLUSTER | op, 0, cluster_id, cluster_name, [[node_id, name, peer_address], ...], settings (see wire/settings.py) (the first leader's first entry) |
-| SET_ALARM | op, 0, node_id, on: whether that member's store is over its quota (proposed by members only) |
-| RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: records a member before a configuration names it (proposed by the leader) |
-| FORGET_MEMBER | op, 0, node_id: deletes the record of a member that no configuration names (proposed by the leader) |
-| LIMITS_SET | op, seq, {name: value}: change limits of the cluster (wire/limit_changes.py) |
-| LIMITS | op, flags (SERIALIZABLE) |
-| ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
-| DOWNGRADE | op, seq, version that is announced, or "" to cancel the announcement; it has no other effect |
-| POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_ASK_EXTENDED, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_QUEUE_HEAD, POOL_WHY | see wire/pools.py |
-| GET | op, flags (SERIALIZABLE), key |
-| LEASE_TTL | op, flags (WITH_KEYS), lease id (asked of the leader) |
-| LEASES | op, flags (SERIALIZABLE) |
-| READ_TXN | op, flags (SERIALIZABLE), compares, success, failure: a TXN that contains only RANGE, in nested branches too |
-| AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ROLE_SET_QUOTA, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
-| RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count keys past the returned ones, ENTRIES_ONLY), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
-
-A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version,
-lease, value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's: [key, range_end), b"\\0" means
-to the end.
-
-| answer | items after the status 0 |
-|---|---|
-| PUT | revision, previous key-value or None |
-| DELETE_RANGE | revision, count deleted, previous key-values |
-| TXN, READ_TXN | revision, succeeded, [[op, items of that answer...], ...] |
-| INCREMENT | revision, new value (int) |
-| APPEND | revision, new length in bytes |
-| LEASE_GRANT | revision, lease id, ttl_ms |
-| LEASE_REVOKE | revision, count of keys deleted |
-| GUARDED, RESERVED | as the command inside |
-| TAKE | revision, key-values: as deleted, or as put again |
-| COMPACT | revision |
-| GET | revision, key-value or None |
-| RANGE | revision, key-values, more, count |
-| LEASE_TTL | revision, remaining_ms (-1: no such lease), ttl_ms as granted, attached keys |
-| LEASES | revision, [lease id, ...] in any order |
-| PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER | revision |
-| LIMITS_SET | revision |
-| LIMITS | revision, {name: value} |
-| ALARM | revision, [[member id, kind], ...]: the alarm that was raised or cleared |
-| DOWNGRADE | revision, whether it changed anything (only one downgrade can be announced at a time) |
-| EXPIRE_SESSIONS | revision, count of sessions dropped |
-| EXPIRE_LEASES, CHECKPOINT_LEASES | revision, count of leases changed |
-| those of users and roles | see wire/users.py |
-| a failure | status 1, code, may_have_happened, message, details (see raftkv.errors) |
-
-`revision` is the store's revision after the command, as in etcd's response header.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
-
-from typing import Any, Final, Iterator, Sequence, TypeAlias
+from typing import Any, Final, Sequence, TypeAlias
 
 import msgpack
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import Corruption, RaftKVError, from_code
+from raftkv.wire.layouts import AppendCommand, GuardedCommand, TakeCommand
 from raftkv.wire.pools import POOL_READS, POOL_TICK, POOL_WRITES
 from raftkv.wire.users import AUTH_READS, AUTH_WRITES, ISSUE_TOKEN
 
@@ -187,6 +124,8 @@ SORT_CREATE: Final = 2
 SORT_MOD: Final = 3
 SORT_VALUE: Final = 4
 
+KEY_FIELD: Final = 2  # PUT, DELETE_RANGE, INCREMENT, APPEND, GET and RANGE all have their key at this position.
+
 OK: Final = 0
 FAILED: Final = 1
 
@@ -262,18 +201,29 @@ def as_read(command: Command) -> Command:
     """
     if command[0] != TXN or not only_reads(command):
         return command
-    ranges = list(_ranges(command))
+    ranges = [operation for operation in walk(command) if operation[0] == RANGE]
     stale = bool(ranges) and all(operation[1] & SERIALIZABLE for operation in ranges)
     return [READ_TXN, SERIALIZABLE if stale else 0, *command[2:]]
 
 
-def _ranges(command: Command) -> Iterator[Command]:
-    for branch in command[3:5]:
-        for operation in branch:
+def unwrap(command: Command) -> Command:
+    """The command inside a valid GUARDED or RESERVED. Any other command is returned unchanged."""
+    inner: Command = command[-1] if command[0] in (GUARDED, RESERVED) else command
+    return inner
+
+
+def walk(command: Command) -> list[Command]:
+    """A valid command, unwrapped, and all operations in it: both branches of each transaction, depth first."""
+    command = unwrap(command)
+    found = [command]
+    if command[0] in (TXN, READ_TXN):
+        _, _, _, on_success, on_failure = command
+        for operation in (*on_success, *on_failure):
             if operation[0] == TXN:
-                yield from _ranges(operation)
+                found += walk(operation)
             else:
-                yield operation
+                found.append(operation)
+    return found
 
 
 def command_bytes(command: Command) -> int:
@@ -283,52 +233,37 @@ def command_bytes(command: Command) -> int:
     which block the event loop for 33 ms. A write that stores an existing value again has a further surcharge. Without
     it, one entry of 2,000 short appends could need 2 GiB.
     """
-    return _sent_bytes(command) + _REWRITE_BYTES * min(_count_rewrites(command), _REWRITES_COUNTED_MAX)
+    total = _guards_bytes(GuardedCommand(*command).guards) if command[0] == GUARDED else 0
+    rewrites = 0
+    for inner in walk(command):
+        operation: int = inner[0]
+        if operation == PUT:
+            _, _, key, value, _, flags = inner
+            total += len(key) + len(value) + _COMMAND_OVERHEAD_BYTES
+            rewrites += 1 if flags & IGNORE_VALUE else 0
+        elif operation == TXN:
+            _, _, compares, _, _ = inner
+            total += (len(compares) + 1) * _COMPARE_BYTES
+        elif operation == APPEND:
+            append = AppendCommand(*inner)
+            total += len(append.key) + len(append.value) + _COMMAND_OVERHEAD_BYTES
+            rewrites += 1
+        elif operation == TAKE:
+            take = TakeCommand(*inner)
+            total += _guards_bytes(take.guards) + len(take.prefix) + len(take.new_prefix)
+            total += take.limit * _COMMAND_OVERHEAD_BYTES
+            rewrites += 1 if take.new_prefix else 0  # It moves one large value, or several that are small together.
+        elif operation in _SMALL:
+            total += _COMMAND_OVERHEAD_BYTES
+        elif operation in POOL_WRITES:
+            total += _POOL_BYTES
+        else:
+            total += len(inner[KEY_FIELD]) + _COMMAND_OVERHEAD_BYTES
+    return total + _REWRITE_BYTES * min(rewrites, _REWRITES_COUNTED_MAX)
 
 
-def _count_rewrites(command: Command) -> int:
-    """How many values a write can store again without containing them."""
-    operation: int = command[0]
-    if operation == PUT:
-        return 1 if command[5] & IGNORE_VALUE else 0
-    if operation == TXN:
-        total = 0
-        branches: list[Command] = command[3] + command[4]
-        for inner in branches:
-            total += _count_rewrites(inner)
-        return total
-    if operation in (GUARDED, RESERVED):
-        return _count_rewrites(command[-1])
-    # A take moves one large value, or several that are small together.
-    return 1 if operation == APPEND or (operation == TAKE and command[5]) else 0
-
-
-def _sent_bytes(command: Command) -> int:
-    operation: int = command[0]
-    if operation in (PUT, APPEND):
-        return len(command[2]) + len(command[3]) + _COMMAND_OVERHEAD_BYTES
-    if operation == TXN:
-        total = (len(command[2]) + 1) * _COMPARE_BYTES
-        branches: list[Command] = command[3] + command[4]
-        for inner in branches:
-            total += _sent_bytes(inner)
-        return total
-    # This is a shortcut: the final `return` gives the same result, but these operations are common in transactions.
-    if operation in (DELETE_RANGE, RANGE):
-        return len(command[2]) + _COMMAND_OVERHEAD_BYTES
-    if operation in _SMALL or operation in AUTH_WRITES:
-        return _COMMAND_OVERHEAD_BYTES
-    if operation in POOL_WRITES:
-        return _POOL_BYTES
-    if operation == RESERVED:
-        return _sent_bytes(command[2])
-    if operation in (GUARDED, TAKE):
-        guard_bytes = sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in command[2])
-        if operation == GUARDED:
-            return guard_bytes + _sent_bytes(command[3])
-        keys_max: int = command[4]
-        return guard_bytes + len(command[3]) + len(command[5]) + keys_max * _COMMAND_OVERHEAD_BYTES
-    return len(command[2]) + _COMMAND_OVERHEAD_BYTES
+def _guards_bytes(guards: Sequence[Sequence[Any]]) -> int:
+    return sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in guards)
 
 
 def plain_puts_bytes(commands: Sequence[Command]) -> int:
@@ -343,4 +278,4 @@ _REWRITES_COUNTED_MAX: Final = 32  # So many fill an entry. More could make a tr
 # Each pool command runs the scheduler, which can take milliseconds. It counts as this many bytes, so that only a few
 # fit into one log entry.
 _POOL_BYTES: Final = 64 * 1024
-_SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE, LIMITS_SET})
+_SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE, LIMITS_SET, *AUTH_WRITES})

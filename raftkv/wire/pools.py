@@ -6,14 +6,13 @@
 | POOL_DELETE | op, seq, pool, which must have no grants and no waiting requests |
 | POOL_SET_MACHINES | op, seq, pool, flags (CREATE), settings as in POOL_SET without the capacity, machines {name: {resource: amount}, or None to remove it} |
 | POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
-| POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Repeating the same request is idempotent |
+| POOL_REQUEST | PoolRequestCommand in admin_layouts.py. Repeating the same request is idempotent |
 | POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
 | POOL_ASK_EXTENDED | as POOL_ASK. It can avoid more than FIRST_MACHINES_MAX machines, and has two options for the pools' administrators. `for_user`: the tenant is chosen and checked as if that user asked. `restart`: the request must be granted, and its run limit counts from now |
 | POOL_RELEASE | op, seq, request id, token of the grant (0: withdraw a waiting request) |
 | POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
 | POOLS | op, flags (SERIALIZABLE) |
-| POOL_QUEUE | op, flags (SERIALIZABLE), pool ("": all) |
-| POOL_QUEUE_HEAD | op, flags (SERIALIZABLE), pool, maximum number of waiting requests to list |
+| POOL_QUEUE, POOL_QUEUE_HEAD | PoolQueueCommand |
 | POOL_WHY | op, flags (SERIALIZABLE), request id |
 
 | answer | items after the status 0 |

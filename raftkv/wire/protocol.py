@@ -5,9 +5,9 @@ answers come in any order.
 
     request   [id, timeout_ms, command]     id > 0 and not in use on this connection; timeout_ms 0 means none
     notice    [0, 0, [ACK, ack_below]]      once per burst of writes, before them; never answered
-    answer    [id, answer]                  answer as in wire/commands.py
+    answer    [id, answer]                  answer as in wire/layouts.py
 
-Control commands (everything else is in wire/commands.py):
+Control commands (everything else is in wire/layouts.py):
 
 | command | items | answer after the status |
 |---|---|---|
@@ -19,10 +19,10 @@ Control commands (everything else is in wire/commands.py):
 | CHANGE_MEMBERS | op, mapping: any of add [[name, peer_address, learner or None, incarnation or None], ...], promote, demote, remove [name, ...], move [[name, peer_address], ...], force | {members, ids: {name: id}, cluster_id}; only the leader does it |
 | FORWARD | op, session, register, ack_below, command | the answer of that command, from the leader: one hop, never retried |
 | PING | op | nothing |
-| WATCH_CREATE | op, key, range_end, start_revision (0: from now), flags (wire/watching.py) | WATCH_CREATE, revision: the watch has started. Then any number of answers with its id: WATCH_EVENTS, revision, more, events. A failure ends it |
+| WATCH_CREATE | WatchCommand in wire/layouts.py | WATCH_CREATE, revision: the watch has started. Then any number of answers with its id: WATCH_EVENTS, revision, more, events. A failure ends it |
 | WATCH_CANCEL | op, id of the WATCH_CREATE | whether the watch existed; no further answers with its id |
 | WATCH_PROGRESS | op | revision, once all watches of this connection have received everything up to it |
-| WAIT | op, condition (wire/watching.py), all or any, [key, ...], revision | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
+| WAIT | WaitCommand | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
 | WAIT_VALUES | op, prefix, names with a zero byte between them | revision, [value, ...], once the keys prefix + name all exist. As WAIT, but cheap when a thousand ranks each ask for a thousand keys. Older members answer `unsupported` |
 | BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; once a quorum has confirmed that this member is current, and its store is copied |
 | BACKUP_OPEN | op, options: stale (ask no quorum), confirms (the client will say whether it has saved the backup) | as BACKUP_WAIT. Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied |
@@ -32,7 +32,7 @@ Control commands (everything else is in wire/commands.py):
 | BACKUP_CLOSE | op, id, whether it was saved | nothing. Only if the mapping of BACKUP_OPEN has `confirms`: members up to 0.4.0 refuse this form |
 | DEFRAGMENT | op | a mapping: before_bytes, after_bytes, seconds; after this member's store was copied to a file without free pages |
 | AUTHENTICATE | op, name, password | the auth revision. Later requests of this connection belong to this user, earlier ones are not affected |
-| KEEP_ALIVE | op, [lease id, ...] | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |
+| KEEP_ALIVE | KeepAliveCommand | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |
 
 An event is [kind (0 put, 1 delete), key-value, previous key-value or None]; after a deletion, the key-value has only
 key and mod_revision. `more` means that more events of the last revision follow. An answer without events means that

@@ -24,7 +24,7 @@
 | ROLE_GET | revision, [[kind, key, range_end], ...][, {one of QUOTAS: [limit, usage, or None while it is still being counted]} if it has any] |
 | AUTH_LIST | revision, [name, ...] |
 
-Ranges are as in wire/commands.py. No command contains a cleartext password.
+Ranges are as in wire/layouts.py. No command contains a cleartext password.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import Any, Callable, Final, Sequence

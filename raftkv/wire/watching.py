@@ -1,6 +1,6 @@
 """The flags and conditions of watches and waits, and the stateless validation of their requests.
 
-Both are control commands of the native protocol. protocol.py has their operation numbers and layouts.
+Both are control commands of the native protocol. protocol.py has their numbers, and layouts.py their fields.
 """
 
 from typing import TYPE_CHECKING, Any, Final

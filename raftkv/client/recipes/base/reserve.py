@@ -1,4 +1,4 @@
-"""Writes that finish work, which a full cluster still accepts from a reserve (RESERVED in wire/commands.py).
+"""Writes that finish work, which a full cluster still accepts from a reserve (RESERVED in wire/layouts.py).
 
 The reserve applies when the cluster or a role is over its quota, and when the cluster has few leases left.
 
