@@ -38,6 +38,7 @@ from raftkv.wire.commands import (
     Command,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import CompactCommand, GetCommand, KeepAliveCommand, LeaseRevokeCommand, LeaseTtlCommand
 from raftkv.wire.pools import POOL_READS, POOL_WRITES
 from raftkv.wire.protocol import (
     BACKUP_OPEN,
@@ -80,7 +81,8 @@ def program(sessions: EtcdSessions | None, command: Command, address: str, draw:
 
 
 def _get(command: Command) -> Program:
-    response = yield read(rpc.RangeRequest(key=command[2], serializable=bool(command[1] & SERIALIZABLE)))
+    get = GetCommand(*command)
+    response = yield read(rpc.RangeRequest(key=get.key, serializable=bool(get.flags & SERIALIZABLE)))
     return [OK, response.header.revision, kv_items(response.kvs[0]) if response.kvs else None]
 
 
@@ -95,7 +97,7 @@ def _ping(command: Command) -> Program:
 
 
 def _compact(command: Command) -> Program:
-    request = rpc.CompactionRequest(revision=command[2])
+    request = rpc.CompactionRequest(revision=CompactCommand(*command).revision)
     again = False
     while True:
         try:
@@ -143,7 +145,7 @@ def _lease_revoke(command: Command) -> Program:
     etcd does not report how many keys it deleted. So the lease's keys are counted just before, if the user may read
     them.
     """
-    lease_id = command[2]
+    lease_id = LeaseRevokeCommand(*command).lease
     try:
         found = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=True), safe=True)
     except PermissionDenied:
@@ -162,14 +164,16 @@ def _lease_revoke(command: Command) -> Program:
 
 
 def _keep_alive(command: Command) -> Program:
-    requests = [rpc.LeaseKeepAliveRequest(ID=lease_id) for lease_id in command[1]]
+    renewal = KeepAliveCommand(*command)
+    requests = [rpc.LeaseKeepAliveRequest(ID=lease_id) for lease_id in renewal.leases]
     responses = yield Rpc(rpcs.LEASE_KEEP_ALIVE, requests, safe=True, streams=True)
     ttls = {response.ID: max(0, response.TTL) * 1000 for response in responses}
-    return [OK, responses[-1].header.revision, [ttls.get(lease_id, 0) for lease_id in command[1]]]
+    return [OK, responses[-1].header.revision, [ttls.get(lease_id, 0) for lease_id in renewal.leases]]
 
 
 def _lease_ttl(command: Command) -> Program:
-    request = rpc.LeaseTimeToLiveRequest(ID=command[2], keys=bool(command[1] & WITH_KEYS))
+    asked = LeaseTtlCommand(*command)
+    request = rpc.LeaseTimeToLiveRequest(ID=asked.lease, keys=bool(asked.flags & WITH_KEYS))
     response = yield Rpc(rpcs.LEASE_TTL, request, safe=True)
     remaining_ms = -1 if response.TTL < 0 else response.TTL * 1000
     return [OK, response.header.revision, remaining_ms, response.grantedTTL * 1000, sorted(response.keys)]
