@@ -34,6 +34,7 @@ from raftkv.wire.commands import (
     KeyValueItems,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import DeleteCommand, PutCommand
 
 # Operations per nested transaction. etcd counts the nested and the outer operations against the same limit.
 NESTED_OPERATIONS_MAX = 64
@@ -285,14 +286,17 @@ def _rebuild_item(branch: Sequence[Command], position: int, command: Command, re
     deletes = [earlier for earlier in branch[:position] if earlier[0] == DELETE_RANGE]
     if kind == PUT:
         previous = None
-        if command[5] & PREV_KV and not any(_covers(delete, command[2]) for delete in deletes):
-            response = yield read(rpc.RangeRequest(key=command[2], revision=revision - 1))
+        put = PutCommand(*command)
+        if put.flags & PREV_KV and not any(_covers(delete, put.key) for delete in deletes):
+            response = yield read(rpc.RangeRequest(key=put.key, revision=revision - 1))
             previous = kv_items(response.kvs[0]) if response.kvs else None
         return [PUT, revision, previous]
-    if kind == DELETE_RANGE and not any(put[0] == PUT and _covers(command, put[2]) for put in branch[:position]):
-        response = yield read(rpc.RangeRequest(key=command[2], range_end=command[3], revision=revision - 1))
+    written = [PutCommand(*earlier).key for earlier in branch[:position] if earlier[0] == PUT]
+    if kind == DELETE_RANGE and not any(_covers(command, key) for key in written):
+        own = DeleteCommand(*command)
+        response = yield read(rpc.RangeRequest(key=own.key, range_end=own.range_end, revision=revision - 1))
         kvs = [kv_items(kv) for kv in response.kvs if not any(_covers(delete, kv.key) for delete in deletes)]
-        return [DELETE_RANGE, revision, len(kvs), kvs if command[4] & PREV_KV else []]
+        return [DELETE_RANGE, revision, len(kvs), kvs if own.flags & PREV_KV else []]
     # A read between two writes saw a state that no revision has, so its result cannot be rebuilt.
     before, behind = writes(branch[:position]), writes(branch[position + 1 :])
     if kind == RANGE and not (before and behind):
@@ -304,5 +308,5 @@ def _rebuild_item(branch: Sequence[Command], position: int, command: Command, re
 
 
 def _covers(delete: Command, key: bytes) -> bool:
-    start, end = delete[2:4]
+    _, _, start, end, _ = delete
     return bool(start <= key and (end == b"\0" or key < end) if end else start == key)
