@@ -26,8 +26,10 @@ from raftkv.wire.commands import (
     TXN,
     Command,
     KeyValueItems,
+    walk,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import TxnCommand
 
 _OPERANDS: Final = {
     COMPARE_VERSION: "version",
@@ -127,7 +129,8 @@ def operation_items(command: Command, response: Any, revision: int) -> list[Any]
 
 
 def txn_items(command: Command, response: Any, revision: int) -> list[Any]:
-    branch = command[3] if response.succeeded else command[4]
+    txn = TxnCommand(*command)
+    branch = txn.success if response.succeeded else txn.failure
     return [revision, response.succeeded, branch_items(branch, response.responses, revision)]
 
 
@@ -137,6 +140,4 @@ def branch_items(branch: Sequence[Command], responses: Any, revision: int) -> li
 
 def writes(branch: Sequence[Command]) -> bool:
     """Whether a branch contains a write."""
-    return any(
-        command[0] != RANGE and (command[0] != TXN or writes(command[3]) or writes(command[4])) for command in branch
-    )
+    return any(inner[0] not in (RANGE, TXN) for command in branch for inner in walk(command))
