@@ -15,6 +15,7 @@ from raftkv.errors import Compacted
 from raftkv.wire.commands import OK, Answer, Command, KeyValueItems
 from raftkv.wire.etcd import kv_pb2
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import WaitCommand
 from raftkv.wire.protocol import WATCH_CREATE
 
 
@@ -25,7 +26,7 @@ class WaitEmulation:
 
     def __init__(self, command: Command) -> None:
         self._command = command
-        self._keys: list[bytes] = command[3]
+        self._keys: list[bytes] = WaitCommand(*command).keys
 
     def read_keys(self, revision: Revision = 0) -> Program:
         """Read all keys at one revision, and return [OK, revision, key-values].
