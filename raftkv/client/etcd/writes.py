@@ -34,13 +34,25 @@ from raftkv.wire.commands import (
     DELETE_RANGE,
     GUARDED,
     INCREMENT,
+    KEY_FIELD,
     OK,
     PUT,
     TXN,
     Command,
     KeyValueItems,
+    unwrap,
+    walk,
 )
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import (
+    AppendCommand,
+    DeleteCommand,
+    GuardedCommand,
+    IncrementCommand,
+    KeyValueFields,
+    PutCommand,
+    TxnCommand,
+)
 
 RACES_WITHOUT_PAUSE: Final = 3  # after this many lost races, each attempt is preceded by a pause
 PAUSE_S_MAX: Final = 0.1
@@ -58,7 +70,8 @@ def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], fl
     guards: Sequence[tuple[bytes, Revision]] = ()
     inner = command
     if command[0] == GUARDED:
-        guards, inner = [(key, revision) for key, revision in command[2]], command[3]
+        guarded = GuardedCommand(*command)
+        guards, inner = [(key, revision) for key, revision in guarded.guards], guarded.inner
         # etcd gives a missing key the create revision 0, so a guard with 0 or None would hold without any key.
         if not all(type(revision) is int and 0 < revision <= _INT64_MAX for _, revision in guards):
             raise InvalidRequest("a guard must be a key and the revision above 0 that created it")
@@ -127,8 +140,9 @@ def _execute(
     if kind in (INCREMENT, APPEND):
         return (yield from _read_modify_write(session, idempotency_key, guards, command, draw))
     if kind == TXN:
-        compares = [compare(*items) for items in command[2]]
-        done = yield from attempt(session, idempotency_key, Request(guards, compares, command[3], command[4]))
+        txn = TxnCommand(*command)
+        compares = [compare(*items) for items in txn.compares]
+        done = yield from attempt(session, idempotency_key, Request(guards, compares, txn.success, txn.failure))
         return [OK, done.revision, done.succeeded, done.items]
     assert kind in (PUT, DELETE_RANGE), "calls.py passes no other commands"
     done = yield from attempt(session, idempotency_key, Request(guards, (), [command], ()))
@@ -143,16 +157,16 @@ def _read_modify_write(
     draw: Callable[[], float],
 ) -> Program:
     """Do an INCREMENT or APPEND. An existing key keeps its lease, and a new key gets the command's lease."""
-    key, lease_of_new = command[2], command[4] if len(command) > 4 else 0
+    change = IncrementCommand(*command) if command[0] == INCREMENT else AppendCommand(*command)
+    key = change.key
     response = yield read(rpc.RangeRequest(key=key))
     kv: KeyValueItems | None = kv_items(response.kvs[0]) if response.kvs else None
     lost_races = 0
     while True:
-        value = _new_value(command, b"" if kv is None else kv[5], kv is not None)
-        put = [PUT, 0, key, value, lease_of_new if kv is None else kv[4], 0]
-        done = yield from attempt(
-            session, idempotency_key, Request(guards, (), [put], (), (key, 0 if kv is None else kv[2]))
-        )
+        old = KeyValueFields(key, 0, 0, 0, change.lease, b"") if kv is None else KeyValueFields(*kv)
+        value = _new_value(command, old.value, kv is not None)
+        put = [PUT, 0, key, value, old.lease, 0]
+        done = yield from attempt(session, idempotency_key, Request(guards, (), [put], (), (key, old.mod_revision)))
         if isinstance(done, Applied):
             # An attempt whose answer was lost wrote the same value, because it had the same condition.
             return [OK, done.revision, int(value) if command[0] == INCREMENT else len(value)]
@@ -165,8 +179,8 @@ def _read_modify_write(
 def _new_value(command: Command, old: bytes, exists: bool) -> bytes:
     """Return the value after the INCREMENT or APPEND. Raises NotANumber and InvalidRequest."""
     if command[0] == APPEND:
-        return old + bytes(command[3])
-    delta = command[3]
+        return old + bytes(AppendCommand(*command).value)
+    delta = IncrementCommand(*command).delta
     if type(delta) is not int or not _INT64_MIN <= delta <= _INT64_MAX:
         raise InvalidRequest(f"the number to add must be a 64-bit integer, not {delta!r}")
     if exists and _DECIMAL.match(old) is None:
@@ -181,29 +195,27 @@ def _new_value(command: Command, old: bytes, exists: bool) -> bytes:
 def _has_room(command: Command, guards: int) -> bool:
     """Whether the command's transaction has room for an idempotency key, and does not itself write to such keys."""
     if command[0] == DELETE_RANGE:
-        return not covers_idempotency_keys(command[2], command[3])
+        return not _touches_idempotency_keys(command)
     if command[0] != TXN:
         return guards < OPERATIONS_MAX - 2
-    sizes = len(command[2]), len(command[3]), len(command[4])
-    if not writes(command[3]) and not writes(command[4]):
+    if not writes([command]):
         return bool(guards)
-    return max(sizes) + 1 + max(1, guards + 1) <= OPERATIONS_MAX and not any(
-        map(_touches_idempotency_keys, (*command[3], *command[4]))
-    )
+    txn = TxnCommand(*command)
+    width = max(len(txn.compares), len(txn.success), len(txn.failure))
+    return width + 1 + max(1, guards + 1) <= OPERATIONS_MAX and not any(map(_touches_idempotency_keys, walk(command)))
 
 
 def _touches_idempotency_keys(operation: Command) -> bool:
-    if operation[0] == TXN:
-        return any(map(_touches_idempotency_keys, (*operation[3], *operation[4])))
     if operation[0] == DELETE_RANGE:
-        return covers_idempotency_keys(operation[2], operation[3])
-    return operation[0] == PUT and bytes(operation[2]).startswith(IDEMPOTENCY_PREFIX)
+        delete = DeleteCommand(*operation)
+        return covers_idempotency_keys(delete.key, delete.range_end)
+    return operation[0] == PUT and bytes(PutCommand(*operation).key).startswith(IDEMPOTENCY_PREFIX)
 
 
 def contended_key(command: Command) -> bytes | None:
     """Return the key of an INCREMENT or APPEND, or None. A client's calls on the same such key take turns."""
-    inner = command[3] if command[0] == GUARDED else command
-    return bytes(inner[2]) if inner[0] in (INCREMENT, APPEND) else None
+    inner = unwrap(command)
+    return bytes(inner[KEY_FIELD]) if inner[0] in (INCREMENT, APPEND) else None
 
 
 def no_session_error(timeout_s: float) -> Unreachable:
