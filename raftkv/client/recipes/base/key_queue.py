@@ -18,6 +18,7 @@ from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost
 from raftkv.wire.commands import ENTRIES_ONLY
+from raftkv.wire.layouts import RangeCommand
 from raftkv.wire.queue_entries import OWN_NAME, entry_range
 
 WRITER: Final = b"-w"
@@ -48,7 +49,8 @@ def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool =
 def newest_entries(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
     """Like `newest`, but limited to the range of names that entries can have."""
     operation = newest(prefix, limit, before=before, keys_only=keys_only)
-    operation.command[2:4] = entry_range(prefix)
+    start, end = entry_range(prefix)
+    operation.command[:] = RangeCommand(*operation.command)._replace(key=start, range_end=end)
     return operation
 
 
