@@ -13,6 +13,7 @@ from raftkv.client.sansio.txn import Operation, Range, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import RequestTooLarge
 from raftkv.wire.commands import READ_TXN, SERIALIZABLE, prefix_range_end
+from raftkv.wire.layouts import RangeCommand
 
 PAGE_KEYS: Final = 500
 
@@ -54,8 +55,8 @@ async def read(kv: ClientOperations, *reads: Operation) -> list[RangeResult]:
 
 def _at(revision: Revision, operation: Operation) -> Operation:
     """The same range at `revision`, unless it names another one."""
-    command = operation.command
-    return Operation([*command[:5], command[5] or revision, *command[6:]])
+    command = RangeCommand(*operation.command)
+    return Operation(list(command._replace(revision=command.revision or revision)))
 
 
 async def read_since(kv: ClientOperations, reads: Txn[Awaitable[TxnResult]], revision: Revision) -> TxnResult:
