@@ -11,6 +11,7 @@ from typing import Any, Callable, Final, NamedTuple, TypeAlias
 from raftkv.common.units import NodeId, Revision
 from raftkv.errors import LeaseNotFound, ProtocolError
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValueItems
+from raftkv.wire.layouts import LeaseGrantAnswer, view
 
 
 class KeyValue(NamedTuple):
@@ -230,7 +231,8 @@ def wait_result(answer: Answer) -> WaitResult:
 
 
 def granted_lease(answer: Answer) -> GrantedLease:
-    return GrantedLease(answer[2], answer[3] / 1000)
+    granted = view(LeaseGrantAnswer, answer)
+    return GrantedLease(granted.lease, granted.ttl_ms / 1000)
 
 
 def renewed_ttl(answer: Answer, lease_id: int) -> float:
