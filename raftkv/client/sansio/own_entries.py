@@ -11,7 +11,8 @@ from typing import Final, Iterable, Sequence
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Guard, delete
 from raftkv.errors import InvalidRequest
-from raftkv.wire.commands import DELETE_RANGE, GUARDED, TXN, Command
+from raftkv.wire.commands import DELETE_RANGE, GUARDED, TXN, Command, walk
+from raftkv.wire.layouts import GuardedCommand
 
 KEPT_MAX: Final = 100
 """The most entries that one delete leaves out: it needs an operation for each gap, and a transaction has at most 128.
@@ -73,10 +74,9 @@ def check_range(guards: Sequence[Guard], start: bytes, end: bytes, what: str) ->
 def check_txn(guards: Sequence[Guard], command: Command) -> None:
     """Raise InvalidRequest if a branch of a transaction deletes a range with one of the writer's own entries."""
     if command[0] == GUARDED:
-        check_txn([*guards, *map(tuple, command[2])], command[3])
-        return
-    for operation in (*command[3], *command[4]):
-        if operation[0] == TXN:
-            check_txn(guards, operation)
-        elif operation[0] == DELETE_RANGE and operation[3]:
-            check_range(guards, operation[2], operation[3], "the transaction")
+        guards = [*guards, *((key, revision) for key, revision in GuardedCommand(*command).guards)]
+    for operation in walk(command):
+        if operation[0] == DELETE_RANGE:
+            _, _, key, range_end, _ = operation
+            if range_end:
+                check_range(guards, key, range_end, "the transaction")
