@@ -16,6 +16,7 @@ from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVErr
 from raftkv.errors.base import how_to_raise
 from raftkv.wire import causes
 from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
+from raftkv.wire.layouts import PutCommand
 from raftkv.wire.protocol import (
     ACK,
     AUTHENTICATE,
@@ -304,15 +305,16 @@ def failure_of(answer: Answer) -> RaftKVError:
 
 def oversize(command: Command, frame_bytes: int, handshake: Handshake) -> RaftKVError:
     """The error of a request that is too large. It names the key or the value if that is the cause."""
-    inner = command[4] if command[0] == FORWARD else command
-    if inner[0] == PUT and len(inner[2]) > handshake.key_bytes_max:
+    inner = command[-1] if command[0] == FORWARD else command
+    put = PutCommand(*inner) if inner[0] == PUT else None
+    if put is not None and len(put.key) > handshake.key_bytes_max:
         return KeyTooLarge(
-            f"the key has {len(inner[2])} bytes, the limit is {handshake.key_bytes_max}; "
+            f"the key has {len(put.key)} bytes, the limit is {handshake.key_bytes_max}; "
             + how_to_raise("key_bytes_max")
         )
-    if inner[0] == PUT and len(inner[3]) > handshake.value_bytes_max:
+    if put is not None and len(put.value) > handshake.value_bytes_max:
         return ValueTooLarge(
-            f"the value has {len(inner[3])} bytes, the limit is {handshake.value_bytes_max}; "
+            f"the value has {len(put.value)} bytes, the limit is {handshake.value_bytes_max}; "
             + how_to_raise("value_bytes_max")
         )
     return RequestTooLarge(
