@@ -50,6 +50,7 @@ from raftkv.wire.commands import (
     Command,
     prefix_range_end,
 )
+from raftkv.wire.layouts import GuardedCommand, KeyValueFields, RangeCommand, WaitCommand
 from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT, WAIT_VALUES
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
 
@@ -256,7 +257,8 @@ def guarded(guards: Sequence[Guard], command: Command) -> Command:
     A write that is guarded already keeps its guards.
     """
     if command[0] == GUARDED:
-        guards, command = [*guards, *map(tuple, command[2])], command[3]
+        outer = GuardedCommand(*command)
+        guards, command = [*guards, *((key, revision) for key, revision in outer.guards)], outer.inner
     return [GUARDED, 0, [list(guard) for guard in dict.fromkeys(guards)], command]
 
 
@@ -376,21 +378,21 @@ def wait_values(prefix: bytes, joined_names: bytes) -> Command:
 
 def look_once(command: Command) -> Command:
     """A WAIT for the same keys that is answered at once: every key is either absent or was written after revision 0."""
-    return [WAIT, UNTIL_DIFFERS, True, command[3], 0]
+    return [WAIT, UNTIL_DIFFERS, True, WaitCommand(*command).keys, 0]
 
 
 def is_wait_over(command: Command, kvs: Sequence[Sequence[Any] | None]) -> bool:
     """Whether the condition of a WAIT holds for these key-values of its keys."""
     met = (is_met(command, kv) for kv in kvs)
-    return all(met) if command[2] else any(met)
+    return all(met) if WaitCommand(*command).needs_all else any(met)
 
 
 def is_met(command: Command, kv: Sequence[Any] | None) -> bool:
     """Whether one key fulfils the condition of a WAIT. None stands for a key that does not exist."""
-    condition, after = command[1], command[4]
+    _, condition, _, _, after = command
     if kv is None:
         return condition in (UNTIL_DELETED, UNTIL_DIFFERS)
-    return bool(condition == UNTIL_EXISTS or (condition != UNTIL_DELETED and kv[2] > after))
+    return bool(condition == UNTIL_EXISTS or (condition != UNTIL_DELETED and KeyValueFields(*kv).mod_revision > after))
 
 
 def has_run_out(error: RaftKVError) -> bool:
@@ -404,7 +406,8 @@ def has_run_out(error: RaftKVError) -> bool:
 
 def wait_timeout_error(command: Command, timeout_s: float, error: RaftKVError | None = None) -> DeadlineExceeded:
     """The error of a wait whose time is over. `error` is that of its request, and is quoted if it shows an outage."""
-    keys, until = command[3], next(name for name, code in _WAIT_CONDITIONS.items() if code == command[1])
+    asked = WaitCommand(*command)
+    keys, until = asked.keys, next(name for name, code in _WAIT_CONDITIONS.items() if code == asked.condition)
     what = repr(keys[0]) if len(keys) == 1 else f"{len(keys)} keys"
     cause = f"the condition did not hold within {max(timeout_s, 0):.3g} s"
     # During a longer wait the client pings the member, so it would have noticed a silent one.
@@ -441,13 +444,14 @@ class Pager:
 
     def __init__(self, command: Command, page_keys: int = 0) -> None:
         assert command[0] == RANGE, "only ranges have pages"
-        self._limit: int = command[4]
-        self._revision: Revision = command[5]
+        first = RangeCommand(*command)
+        self._limit: int = first.limit
+        self._revision: Revision = first.revision
         self._taken = 0
         self._count = -1
         self._more = False
         if page_keys and not 0 < self._limit <= page_keys:
-            command = [*command[:4], page_keys, *command[5:]]
+            command = list(first._replace(limit=page_keys))
         self.command: Command | None = command
 
     def feed(self, answer: Answer) -> list[KeyValue]:
@@ -472,12 +476,14 @@ class Pager:
 
     def _next(self, command: Command, page: RangeResult) -> Command | None:
         wanted = self._limit - self._taken
-        in_key_order = command[6] == SORT_NONE or (command[6] == SORT_ASCEND and command[7] == SORT_KEY)
+        last = RangeCommand(*command)
+        in_key_order = last.sort_order == SORT_NONE or (last.sort_order == SORT_ASCEND and last.sort_target == SORT_KEY)
         if not page.more or not page.kvs or not in_key_order or (self._limit and wanted <= 0):
             return None
-        following = list(command)
-        following[1] |= UNCOUNTED  # the first page has the count, and counting reads the whole range
-        following[2] = page.kvs[-1].key + b"\0"
-        following[4] = min(command[4], wanted) if self._limit else command[4]
-        following[5] = self._revision
-        return following
+        following = last._replace(
+            flags=last.flags | UNCOUNTED,  # the first page has the count, and counting reads the whole range
+            key=page.kvs[-1].key + b"\0",
+            limit=min(last.limit, wanted) if self._limit else last.limit,
+            revision=self._revision,
+        )
+        return list(following)
