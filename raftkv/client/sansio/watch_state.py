@@ -15,6 +15,7 @@ from raftkv.client.sansio.retry import BACKOFF_S_MAX, BACKOFF_S_MIN, REFUSED_LOG
 from raftkv.common.units import NO_NODE, Revision
 from raftkv.errors import ClusterMismatch, InvalidRequest, ProtocolError, RaftKVError, WatchCompacted
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.layouts import WatchCommand
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 
@@ -97,23 +98,23 @@ class WatchState:
     __slots__ = ("_command", "_partial", "_progress", "_reported_revision", "began", "next_revision")
 
     def __init__(self, command: Command, *, progress: bool) -> None:
-        self._command = command
+        self._command = WatchCommand(*command)
         self._progress = progress
         self._partial: list[Event] = []
         self._reported_revision: Revision = 0
-        self.next_revision: Revision = command[3]
+        self.next_revision: Revision = self._command.start_revision
         """The next revision to receive. A watch from now has 0 here, until a member reports the current revision."""
         self.began = False
 
     def shown(self, name: str, *, is_closed: bool) -> str:
         """The `__repr__` of its watch: `<Watch 'models/': next revision 41>`."""
         state = "closed" if is_closed else f"next revision {self.next_revision}" if self.began else "not started"
-        return f"<{name} {self._command[1].decode(errors='replace')!r}: {state}>"
+        return f"<{name} {self._command.key.decode(errors='replace')!r}: {state}>"
 
     def command(self) -> Command:
         """The request that starts or resumes the watch. An incomplete revision is dropped, and received again."""
         self._partial = []
-        return [*self._command[:3], self.next_revision, self._command[4]]
+        return list(self._command._replace(start_revision=self.next_revision))
 
     def receive(self, answer: Answer) -> list[WatchBatch]:
         """The batches that an answer completes. Raises the member's refusal, WatchCompacted, or ProtocolError."""
