@@ -13,6 +13,7 @@ from raftkv.client.sansio.txn import Delete, ModRevision, Put, Range, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, FencingTokenStale, Unsupported
 from raftkv.wire.commands import TAKE, Answer, Command
+from raftkv.wire.layouts import TakeAnswer, TakeCommand, view
 
 TXN_KEYS_MAX: Final = 32
 """The maximum number of keys that one transaction takes. A moved key needs three of its 128 operations."""
@@ -35,10 +36,11 @@ class Take:
         self._submit_read = read
         self._write_kind = write_kind
         self._lane = lane
-        self._guards: list[list[Any]] = command[2]  # each is a key and its create revision
-        self._prefix: bytes = command[3]
-        self._limit: int = command[4]
-        self._new_prefix: bytes = command[5]
+        take = TakeCommand(*command)
+        self._guards: list[list[Any]] = take.guards  # each is a key and its create revision
+        self._prefix: bytes = take.prefix
+        self._limit: int = take.limit
+        self._new_prefix: bytes = take.new_prefix
         self._timeout_s = timeout_s
         self._ends_at = ends_at
 
@@ -87,7 +89,7 @@ class Take:
 
     def _send_take(self, more_guards: Sequence[list[bytes | Revision]]) -> list[KeyValue]:
         answer = self._write([TAKE, 0, [*self._guards, *more_guards], self._prefix, self._limit, self._new_prefix])
-        return [KeyValue(*items) for items in answer[2]]
+        return [KeyValue(*items) for items in view(TakeAnswer, answer).kvs]
 
     def _take_by_txn(self, found: Sequence[KeyValue]) -> list[KeyValue] | None:
         """Take as many of these keys as fit in `bytes_max`, at least one. None if one has changed since it was read."""
