@@ -80,6 +80,7 @@ from raftkv.wire.commands import (
     Command,
     as_read,
 )
+from raftkv.wire.layouts import GetAnswer, Header, LeasesAnswer, NumberAnswer, TakeCommand, TxnAnswer, TxnCommand, view
 from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING, STATUS, WITH_USAGE
 from raftkv.wire.users import (
     AUTH_DISABLE,
@@ -260,11 +261,11 @@ class AsyncWrites:
                 answer = await self._write(own_entries.delete_around(start, batch_end, kept, prev_kv), timeout)
             else:
                 answer = await self._write(requests.delete(start, batch_end, prev_kv), timeout)
-            for result in map(delete_result, answer[3] if kept else [answer]):
+            for result in map(delete_result, view(TxnAnswer, answer).responses if kept else [answer]):
                 deleted += result.deleted
                 prev_kvs += result.prev_kvs
             if not more:
-                return DeleteResult(answer[1], deleted, prev_kvs)
+                return DeleteResult(view(Header, answer).revision, deleted, prev_kvs)
             start = batch_end
 
     async def _entries_to_keep(self, start: bytes, end: bytes, timeout: float | None) -> set[bytes]:
@@ -325,7 +326,7 @@ class AsyncWrites:
         requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
-        lane = self._lane(command[3])
+        lane = self._lane(TakeCommand(*command).prefix)
         take = AsyncTake(self._submit, lane, command, self._write_kind, timeout_s, ends_at)
         return await lane.run(lambda: take.run(reads_first=reads_first), timeout_s)
 
@@ -384,7 +385,7 @@ class AsyncWrites:
             >>> await kv.compare_and_set("job/1", "queued", "running")
             False
         """
-        return bool((await self._write(requests.compare_and_set(key, expected, value), timeout))[2])
+        return view(TxnAnswer, await self._write(requests.compare_and_set(key, expected, value), timeout)).succeeded
 
     async def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
         """Create a key only if it does not exist, in one atomic step.
@@ -428,7 +429,7 @@ class AsyncWrites:
             >>> await kv.get("steps")
             b'11'
         """
-        return int((await self._write(requests.increment(key, delta, lease), timeout))[2])
+        return view(NumberAnswer, await self._write(requests.increment(key, delta, lease), timeout)).number
 
     async def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
         """Append to the value of a key, atomically. A missing key counts as empty.
@@ -448,7 +449,7 @@ class AsyncWrites:
             LeaseNotFound: The key cannot be created, because the lease does not exist.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return int((await self._write(requests.append(key, value, lease), timeout))[2])
+        return view(NumberAnswer, await self._write(requests.append(key, value, lease), timeout)).number
 
     def guarded(self, key: Bytes, create_revision: Revision) -> "AsyncGuarded":
         """Make writes conditional on a key that must still exist with the same create revision.
@@ -502,7 +503,9 @@ class AsyncWrites:
         is_guarded = self._guards or command[0] == GUARDED
         if is_guarded or own_entries.INHERITED:
             own_entries.check_txn(self._guards, command)
-        if not is_guarded and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
+        if not is_guarded and not any(
+            operation[0] in (PUT, DELETE_RANGE) for operation in TxnCommand(*command).success
+        ):
             command = as_read(command)
         kind = READ if command[0] == READ_TXN else self._write_kind
         if tracing.tracer is None:
@@ -684,7 +687,7 @@ class AsyncVerbs(AsyncWrites):
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
         answer = await self._read(requests.get(key, stale), stale, timeout)
-        return key_value_or_none(answer[2])
+        return key_value_or_none(view(GetAnswer, answer).kv)
 
     async def range(
         self,
@@ -1150,7 +1153,7 @@ class AsyncVerbs(AsyncWrites):
             LeaseNotFound: The lease does not exist, or has expired.
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return int((await self._write(requests.lease_revoke(lease_id), timeout))[2])
+        return view(NumberAnswer, await self._write(requests.lease_revoke(lease_id), timeout)).number
 
     async def lease_keep_alive_once(self, lease_id: LeaseId, *, timeout: float | None = None) -> float:
         """Renew a lease once.
@@ -1197,7 +1200,7 @@ class AsyncVerbs(AsyncWrites):
         Raises:
             RaftKVError: The cluster is unavailable, or has refused the call.
         """
-        return sorted((await self._read(requests.leases(), False, timeout))[2])
+        return sorted(view(LeasesAnswer, await self._read(requests.leases(), False, timeout)).leases)
 
     # The cluster.
 
