@@ -15,9 +15,11 @@ from raftkv.errors import RaftKVError
 from raftkv.server.replica.service import Service
 from raftkv.server.support import audit_log
 from raftkv.wire import commands, pools, protocol, users
+from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, TXN, Answer, Command, failure
 from raftkv.wire.identity import MEMBER_USER, Caller, address_of
+from raftkv.wire.layouts import Failure, TxnAnswer, view
 from raftkv.wire.lock_break import broken_hold
 
 
@@ -105,13 +107,16 @@ def begin(service: Service, command: Command, caller: Caller, session: bytes | N
         return None
     if operation == TXN:
         # When raftkv's client uses the etcd API, it sends the transaction as the only operation of an outer one.
-        is_wrapped = len(command[3]) == 1 and command[3][0][0] == TXN
-        hold = broken_hold(command[3][0] if is_wrapped else command)
+        _, _, _, success, _ = command
+        is_wrapped = len(success) == 1 and success[0][0] == TXN
+        hold = broken_hold(success[0] if is_wrapped else command)
         if hold is None:
             return None
         on_break = _once(command, session, partial(record, [TXN, *hold], caller))
         return partial(_unwrap, on_break) if is_wrapped else on_break
-    if operation == pools.POOL_RELEASE and not service.is_request_of_another(command[2], caller.user):
+    if operation == pools.POOL_RELEASE and not service.is_request_of_another(
+        view(NamedCommand, command).name, caller.user
+    ):
         return None
     return _once(command, session, partial(record, command, caller))
 
@@ -123,8 +128,9 @@ def _unwrap(on_answer: OnAnswer, answer: Answer) -> None:
     """
     if answer[0] != OK:
         on_answer(answer)
-    elif answer[2]:
-        on_answer([OK, *answer[3][0][1:]])
+    elif (outer := TxnAnswer(*answer)).succeeded:
+        _, *fields = outer.responses[0]
+        on_answer([OK, *fields])
 
 
 def _once(command: Command, session: bytes | None, write_line: OnAnswer) -> OnAnswer:
@@ -158,14 +164,14 @@ def refused(command: Command, caller: Caller, error: RaftKVError) -> None:
 def record(command: Command, caller: Caller, answer: Answer) -> None:
     """Write the audit line for a command that is listed in AUDITED."""
     if answer[0] == OK:
-        has_ended_before = command[0] == TXN and not answer[2]
+        has_ended_before = command[0] == TXN and not TxnAnswer(*answer).succeeded
         outcome, reason = (audit_log.REFUSED, "not_held") if has_ended_before else (audit_log.DONE, "")
-    elif answer[2]:
-        outcome, reason = audit_log.UNKNOWN, answer[1]
-    elif answer[1] in _TRIED_AGAIN:
+    elif (error := view(Failure, answer)).may_have_happened:
+        outcome, reason = audit_log.UNKNOWN, error.code
+    elif error.code in _TRIED_AGAIN:
         return
     else:
-        outcome, reason = audit_log.REFUSED, answer[1]
+        outcome, reason = audit_log.REFUSED, error.code
     row = AUDITED[command[0]]
     subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
     # A name may be NAME:PASSWORD by mistake. It is shown in full only if that user or role is known to exist.
