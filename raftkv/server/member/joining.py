@@ -47,6 +47,7 @@ from raftkv.server.support.repairs import data_error
 from raftkv.server.transport.addresses import split_address
 from raftkv.wire import builders, causes
 from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.layouts import Failure, view
 from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
 
 log = logging.getLogger("raftkv.joining")
@@ -319,11 +320,13 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
             for request_id, asked in enumerate(commands, start=1):
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
-                if answer[0] != OK and answer[1] == Unreachable.code and not is_second_cluster(answer):
+                if answer[0] != OK and view(Failure, answer).code == Unreachable.code and not is_second_cluster(answer):
                     # The other process is also waiting to join, and its error quotes the last error that it got. Do not
                     # quote it in turn: two waiting members would nest each other's messages without end.
                     raise ConnectionRefusedError("the process there runs no member at present")
-                if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
+                if answer[0] != OK and not (
+                    asked[0] == AUTHENTICATE and view(Failure, answer).code == AuthNotEnabled.code
+                ):
                     break
             return answer
         finally:
