@@ -19,6 +19,7 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import LEASE_TTL, OK, READS, SERIALIZABLE, WITH_KEYS, Answer, Command
 from raftkv.wire.identity import Caller
+from raftkv.wire.layouts import LeaseTtlAnswer, LeaseTtlCommand, view
 from raftkv.wire.protocol import MEMBERS
 
 TIMEOUT_S: Final = 5.0
@@ -102,7 +103,9 @@ class MemberEngine:
             answers = list(map(self._lease_without_leader, commands))
         rows = zip(commands, answers, strict=True)
         return {
-            command[2]: lease_info(answer, command[2]) for command, answer in rows if answer[0] == OK and answer[2] >= 0
+            LeaseTtlCommand(*command).lease: lease_info(answer, LeaseTtlCommand(*command).lease)
+            for command, answer in rows
+            if answer[0] == OK and view(LeaseTtlAnswer, answer).remaining_ms >= 0
         }
 
     def _lease_without_leader(self, command: Command) -> Answer:
@@ -111,8 +114,9 @@ class MemberEngine:
         The answer has the remaining time that the log last recorded. The lease will last at least that long.
         """
         self._api.service.access.check(command, *self._caller)
-        lease = self._api.view.leases.get(command[2])
+        asked = LeaseTtlCommand(*command)
+        lease = self._api.view.leases.get(asked.lease)
         if lease is None:
             return [OK, self._api.view.revision, -1, 0, []]
-        keys = list(lease.keys) if command[1] & WITH_KEYS else []
+        keys = list(lease.keys) if asked.flags & WITH_KEYS else []
         return [OK, self._api.view.revision, lease.remaining_ms, lease.ttl_ms, keys]
