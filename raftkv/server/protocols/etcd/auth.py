@@ -20,6 +20,7 @@ from raftkv.wire import builders
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import CHANGED_DURING_LOGIN
 from raftkv.wire.identity import address_of
+from raftkv.wire.layouts import Header, view
 from raftkv.wire.users import USER_ADD, USER_CHANGE_PASSWORD
 
 
@@ -31,7 +32,7 @@ async def enable(server: EtcdServer, call: RpcCall, request: rpc.AuthEnableReque
         audit.refused(builders.auth_enable(), call.caller, error)
         raise
     answer = await server.api.execute(builders.auth_enable(), call.caller, call.timeout_ms)
-    return rpc.AuthEnableResponse(header=server.header(answer[1]))
+    return rpc.AuthEnableResponse(header=server.header(view(Header, answer).revision))
 
 
 async def authenticate(server: EtcdServer, call: RpcCall, request: rpc.AuthenticateRequest) -> rpc.AuthenticateResponse:
@@ -50,7 +51,7 @@ async def user_add(server: EtcdServer, call: RpcCall, request: rpc.AuthUserAddRe
     if has_password(request):
         password_hash = await server.api.authenticator.hash_password(request.password)
     answer = await server.api.execute(user_add_command(request, password_hash), call.caller, call.timeout_ms)
-    return rpc.AuthUserAddResponse(header=server.header(answer[1]))
+    return rpc.AuthUserAddResponse(header=server.header(view(Header, answer).revision))
 
 
 async def change_password(
@@ -61,4 +62,4 @@ async def change_password(
     check_no_hash(request)
     password_hash = await server.api.authenticator.hash_password(request.password)
     answer = await server.api.execute(change_password_command(request, password_hash), call.caller, call.timeout_ms)
-    return rpc.AuthUserChangePasswordResponse(header=server.header(answer[1]))
+    return rpc.AuthUserChangePasswordResponse(header=server.header(view(Header, answer).revision))
