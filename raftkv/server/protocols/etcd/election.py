@@ -22,6 +22,7 @@ from raftkv.server.protocols.etcd.translate import recipes
 from raftkv.server.store.mvcc.records import PUT_EVENT
 from raftkv.wire.commands import KeyValueItems, prefix_range_end
 from raftkv.wire.etcd import election_pb2 as pb
+from raftkv.wire.layouts import Header, TxnAnswer, view
 
 
 @with_recipe_status
@@ -33,7 +34,7 @@ async def campaign(server: EtcdServer, call: RpcCall, request: pb.CampaignReques
         try:
             command = recipes.proclaim_command(entry.key, entry.revision, request.value, lease)
             answer = await retry_until_known(server, command, call.caller)
-            if not answer[2]:
+            if not view(TxnAnswer, answer).succeeded:
                 raise RpcError(*recipes.NOT_LEADER)
         except BaseException:
             leave_in_background(server, entry)
@@ -51,9 +52,9 @@ async def proclaim(server: EtcdServer, call: RpcCall, request: pb.ProclaimReques
     lease = await lease_or_new(server, call.caller, leader.lease)
     command = recipes.proclaim_command(leader.key, leader.rev, request.value, lease)
     answer = await server.api.execute(command, call.caller)
-    if not answer[2]:
+    if not view(TxnAnswer, answer).succeeded:
         raise RpcError(*recipes.NOT_LEADER)
-    return pb.ProclaimResponse(header=server.header(answer[1]))
+    return pb.ProclaimResponse(header=server.header(view(Header, answer).revision))
 
 
 @with_recipe_status
@@ -61,7 +62,7 @@ async def resign(server: EtcdServer, call: RpcCall, request: pb.ResignRequest) -
     """Leave the election. Succeeds also if the caller is not the leader any more."""
     leader = _leader_of(request)
     answer = await retry_until_known(server, recipes.leave_command(leader.key, leader.rev), call.caller)
-    return pb.ResignResponse(header=server.header(answer[1]))
+    return pb.ResignResponse(header=server.header(view(Header, answer).revision))
 
 
 @with_recipe_status
@@ -70,7 +71,7 @@ async def leader(server: EtcdServer, call: RpcCall, request: pb.LeaderRequest) -
     found = recipes.first_of(answer)
     if found is None:
         raise RpcError(*recipes.NO_LEADER)
-    return recipes.leader_response(found, server.header_ids(), answer[1])
+    return recipes.leader_response(found, server.header_ids(), view(Header, answer).revision)
 
 
 async def observe(
@@ -105,7 +106,7 @@ async def _leader_values(
     """
     prefix = recipes.prefix_of(name)
     answer = await retry_until_known(server, recipes.oldest_command(name), call.caller)
-    revision: Revision = answer[1]
+    revision: Revision = view(Header, answer).revision
     elected = recipes.first_of(answer)
     if elected is None:
         async with EventWaiter(server.api, call.caller) as waiter:
