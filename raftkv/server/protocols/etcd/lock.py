@@ -24,6 +24,7 @@ from raftkv.wire.commands import Answer
 from raftkv.wire.etcd import lock_pb2 as pb
 from raftkv.wire.etcd.statuses import UNKNOWN, Status, status_of
 from raftkv.wire.identity import MEMBER, NEVER_OUTDATED, Caller
+from raftkv.wire.layouts import Header, view
 from raftkv.wire.watching import NO_PUT
 
 logger = logging.getLogger("raftkv.daemon.etcd.lock")
@@ -69,7 +70,7 @@ async def lock(server: EtcdServer, call: RpcCall, request: pb.LockRequest) -> pb
 async def unlock(server: EtcdServer, call: RpcCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
     """Release the lock by deleting its key. This succeeds even if the key does not exist."""
     answer = await retry_until_known(server, builders.delete(request.key), call.caller)
-    return pb.UnlockResponse(header=server.header(answer[1]))
+    return pb.UnlockResponse(header=server.header(view(Header, answer).revision))
 
 
 async def lease_or_new(server: EtcdServer, caller: Caller, lease: int) -> int:
@@ -124,7 +125,7 @@ async def wait_until_first(
             if ahead is None:
                 return await _check_held(server, caller, entry, lost)
             try:
-                await _wait_for_end(server, caller, ahead[0], entry, answer[1], lost)
+                await _wait_for_end(server, caller, ahead[0], entry, view(Header, answer).revision, lost)
             except WatchInterrupted as interrupted:
                 if isinstance(interrupted.error, ShuttingDown):
                     raise interrupted.error from None
@@ -161,7 +162,7 @@ async def _check_held(server: EtcdServer, caller: Caller, entry: QueueEntry, los
     own = recipes.first_of(answer)
     if own is None or own[1] != entry.revision:
         raise RpcError(*lost)
-    revision: Revision = answer[1]
+    revision: Revision = view(Header, answer).revision
     return revision
 
 
