@@ -14,6 +14,7 @@ from raftkv.server.protocols.etcd.translate.requests import range_command
 from raftkv.server.protocols.etcd.translate.responses import fill_key_value, stamp
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import UNIMPLEMENTED
+from raftkv.wire.layouts import RangeAnswer, view
 
 # A part of this size plus one more value fits into the 4 MiB that gRPC clients accept by default.
 PART_BYTES: Final = 1024 * 1024
@@ -38,10 +39,10 @@ async def range_stream(
     request.sort_order = rpc.RangeRequest.NONE  # Keys are returned in ascending order even without a sort.
     command = range_command(request)
     answer = await server.api.execute(command, call.caller, call.timeout_ms)
-    revision, count = answer[1], answer[4]
+    _, revision, _, _, count = answer
     part, size_bytes = rpc.RangeStreamResponse(), 0
     while True:
-        for items in answer[2]:
+        for items in view(RangeAnswer, answer).kvs:
             if len(part.range_response.kvs) >= KEYS_PER_TURN or size_bytes >= PART_BYTES:
                 yield part
                 await asyncio.sleep(0)  # This lets other requests run.
@@ -55,5 +56,5 @@ async def range_stream(
         command, answer = following, await server.api.execute(following, call.caller, call.timeout_ms)
     last = part.range_response
     stamp(last.header, server.header_ids(), revision)
-    last.more, last.count = answer[3], count
+    last.more, last.count = view(RangeAnswer, answer).more, count
     yield part
