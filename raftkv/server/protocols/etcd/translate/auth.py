@@ -10,8 +10,10 @@ from raftkv.errors import InvalidRequest
 from raftkv.server.protocols.etcd.translate.methods import method
 from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
 from raftkv.wire import builders
+from raftkv.wire.admin_layouts import ListAnswer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import view
 
 
 def has_password(request: rpc.AuthUserAddRequest) -> bool:
@@ -49,20 +51,24 @@ def status_response(request: rpc.AuthStatusRequest, answer: Answer, ids: HeaderI
 
 
 def user_get_response(request: rpc.AuthUserGetRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthUserGetResponse:
-    return rpc.AuthUserGetResponse(header=header(ids, answer[1]), roles=answer[2])
+    found = view(ListAnswer, answer)
+    return rpc.AuthUserGetResponse(header=header(ids, found.revision), roles=found.rows)
 
 
 def user_list_response(request: rpc.AuthUserListRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthUserListResponse:
-    return rpc.AuthUserListResponse(header=header(ids, answer[1]), users=answer[2])
+    found = view(ListAnswer, answer)
+    return rpc.AuthUserListResponse(header=header(ids, found.revision), users=found.rows)
 
 
 def role_list_response(request: rpc.AuthRoleListRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthRoleListResponse:
-    return rpc.AuthRoleListResponse(header=header(ids, answer[1]), roles=answer[2])
+    found = view(ListAnswer, answer)
+    return rpc.AuthRoleListResponse(header=header(ids, found.revision), roles=found.rows)
 
 
 def role_get_response(request: rpc.AuthRoleGetRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthRoleGetResponse:
-    response = rpc.AuthRoleGetResponse(header=header(ids, answer[1]))
-    for kind, key, range_end in answer[2]:
+    found = view(ListAnswer, answer)
+    response = rpc.AuthRoleGetResponse(header=header(ids, found.revision))
+    for kind, key, range_end in found.rows:
         response.perm.add(key=key, range_end=range_end).permType = kind
     return response
 
