@@ -38,12 +38,12 @@ class Headers:
 
 def encoded_put(answer: Answer, headers: Headers) -> bytes:
     """Encode the response to a PUT."""
-    previous = answer[2]
+    _, revision, previous = answer
     if previous is None:
-        return headers.at(answer[1])
+        return headers.at(revision)
     response = rpc.PutResponse()
     fill_key_value(response.prev_kv, previous)
-    return headers.at(answer[1]) + response.SerializeToString()
+    return headers.at(revision) + response.SerializeToString()
 
 
 def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
@@ -53,9 +53,9 @@ def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
     """
     if len(answer) != 3:
         return None
-    found = answer[2]
+    _, revision, found = answer
     if found is None:
-        return headers.at(answer[1])
+        return headers.at(revision)
     response = rpc.RangeResponse(count=1)
     fill_key_value(response.kvs.add(), found)
-    return headers.at(answer[1]) + response.SerializeToString()
+    return headers.at(revision) + response.SerializeToString()
