@@ -16,6 +16,7 @@ from raftkv.server.store.answer_size import ITEM_BYTES
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import DeleteAnswer, Header, KeyValueFields, PutAnswer, RangeAnswer, TxnAnswer, view
 
 STEP_BYTES: Final = 1024 * 1024
 # Each key-value and each operation counts as this many bytes beside its data, so that KEYS_PER_TURN fill a step.
@@ -76,13 +77,16 @@ def size_of(kind: int, answer: Answer) -> tuple[int, int]:
     """The number of key-values in an answer or in a response of a transaction, and the size of their data."""
     found: Sequence[Any]
     if kind == PUT:
-        found = () if answer[2] is None else (answer[2],)
-    elif kind in (RANGE, DELETE_RANGE):
-        found = answer[2 if kind == RANGE else 3]
+        _, _, previous = answer
+        found = () if previous is None else (previous,)
+    elif kind == RANGE:
+        found = RangeAnswer(*answer).kvs
+    elif kind == DELETE_RANGE:
+        found = DeleteAnswer(*answer).previous
     else:
-        sizes = [size_of(response[0], response) for response in answer[3]]
+        sizes = [size_of(response[0], response) for response in view(TxnAnswer, answer).responses]
         return sum(count for count, _ in sizes), sum(data_bytes for _, data_bytes in sizes)
-    return len(found), sum([len(items[0]) + len(items[5]) for items in found])
+    return len(found), sum([len(key) + len(value) for key, _, _, _, _, value in found])
 
 
 def long_answer(kind: int, answer: Answer, ids: HeaderIds, encoding: Encoding) -> "LongAnswer | None":
@@ -142,26 +146,30 @@ class LongAnswer(AnswerHolder):
         items: list[list[bytes]] = []
         if kind == PUT:
             shell, field = rpc.PutResponse(), ""
-            if answer[2] is not None:
-                fill_key_value(shell.prev_kv, answer[2])
-                self._step_bytes += len(answer[2][5])
+            put = view(PutAnswer, answer)
+            if put.previous is not None:
+                fill_key_value(shell.prev_kv, put.previous)
+                self._step_bytes += len(KeyValueFields(*put.previous).value)
         elif kind == RANGE:
-            shell, field = rpc.RangeResponse(more=answer[3], count=answer[4]), "kvs"
-            items = yield from self._key_values(shell, field, answer[2])
+            page = view(RangeAnswer, answer)
+            shell, field = rpc.RangeResponse(more=page.more, count=page.total), "kvs"
+            items = yield from self._key_values(shell, field, page.kvs)
         elif kind == DELETE_RANGE:
-            shell, field = rpc.DeleteRangeResponse(deleted=answer[2]), "prev_kvs"
-            items = yield from self._key_values(shell, field, answer[3])
+            deletion = view(DeleteAnswer, answer)
+            shell, field = rpc.DeleteRangeResponse(deleted=deletion.deleted), "prev_kvs"
+            items = yield from self._key_values(shell, field, deletion.previous)
         else:
-            shell, field = rpc.TxnResponse(succeeded=answer[2]), "responses"
-            for response in answer[3]:
+            txn = view(TxnAnswer, answer)
+            shell, field = rpc.TxnResponse(succeeded=txn.succeeded), "responses"
+            for response in txn.responses:
                 parts = yield from self._response(response[0], response, None)
                 items.append(self._encoding.operation(_OPERATIONS[response[0]], parts))
         if ids is not None:
-            stamp(shell.header, ids, answer[1])
+            stamp(shell.header, ids, view(Header, answer).revision)
         elif kind == TXN:
             shell.header.SetInParent()
         else:
-            shell.header.revision = answer[1]
+            shell.header.revision = view(Header, answer).revision
         self._step_bytes += _ITEM_STEP_BYTES
         if self._step_bytes >= STEP_BYTES:
             self._step_bytes = 0
