@@ -13,6 +13,7 @@ from raftkv.server.protocols.etcd.translate import encoding, requests, responses
 from raftkv.server.protocols.etcd.translate.responses import HeaderIds
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.etcd.pool import POOL
+from raftkv.wire.layouts import Header, view
 
 
 class Method(NamedTuple):
@@ -47,7 +48,7 @@ def method(name: str, gateway: str, command: Any, response: Any = None, encoded:
     request_type, response_type, _ = describe(path)
 
     def only_header(request: Any, answer: Answer, ids: HeaderIds) -> Any:
-        return response_type(header=responses.header(ids, answer[1]))
+        return response_type(header=responses.header(ids, view(Header, answer).revision))
 
     return Method(path, tuple(gateway.split()), request_type, response_type, command, response or only_header, encoded)
 
