@@ -21,6 +21,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.etcd import election_pb2 as election
 from raftkv.wire.etcd.statuses import UNKNOWN, Status
+from raftkv.wire.layouts import RangeAnswer, view
 
 # If a lock or election request names no lease, the server grants one with this TTL and never renews it.
 OWN_LEASE_TTL_MS: Final = 60_000
@@ -106,7 +107,7 @@ def own_command(key: bytes) -> Command:
 
 def first_of(answer: Answer) -> KeyValueItems | None:
     """The first key-value of an answer, if any."""
-    found: list[KeyValueItems] = answer[2]
+    found: list[KeyValueItems] = view(RangeAnswer, answer).kvs
     return found[0] if found else None
 
 
