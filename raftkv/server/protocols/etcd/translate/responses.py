@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Sequence
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer
 from raftkv.wire.etcd import kv_pb2 as kv
 from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.layouts import LeasesAnswer, view
 
 
 class HeaderIds(NamedTuple):
@@ -144,8 +145,9 @@ def lease_keep_alive_response(
 
 
 def lease_leases_response(request: rpc.LeaseLeasesRequest, answer: Answer, ids: HeaderIds) -> rpc.LeaseLeasesResponse:
-    leases = [rpc.LeaseStatus(ID=lease_id) for lease_id in answer[2]]
-    return rpc.LeaseLeasesResponse(header=header(ids, answer[1]), leases=leases)
+    found = view(LeasesAnswer, answer)
+    leases = [rpc.LeaseStatus(ID=lease_id) for lease_id in found.leases]
+    return rpc.LeaseLeasesResponse(header=header(ids, found.revision), leases=leases)
 
 
 def _seconds(ttl_ms: int) -> int:
