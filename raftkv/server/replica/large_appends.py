@@ -12,7 +12,7 @@ from raftkv.errors import RaftKVError, ValueTooLarge
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.mvcc.records import value_of
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import APPEND, GUARDED, Answer, Command, failure
+from raftkv.wire.commands import APPEND, Answer, Command, failure, unwrap
 
 READ_BYTES_MAX: Final = 4 * MIB  # The check blocks the event loop, so it skips the rest of a batch after this much.
 
@@ -25,7 +25,7 @@ def refusals_of_appends(store: Store, commands: Sequence[Command]) -> dict[int, 
         return refusals
     read_bytes = 0
     for position, command in enumerate(commands):
-        append = command[-1] if command[0] == GUARDED else command
+        append = unwrap(command)
         if append[0] != APPEND or read_bytes >= READ_BYTES_MAX:
             continue
         _, _, key, tail, *_ = append
