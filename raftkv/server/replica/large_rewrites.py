@@ -5,14 +5,14 @@ whole, so a small one could exhaust the memory of every member, and again at eac
 entry alike, so the limit is checked before proposing. Both branches count, because either may run.
 """
 
-from typing import Iterator, Sequence
+from typing import Sequence
 
 from raftkv.common.limits import show_size
 from raftkv.errors import Overloaded, RaftKVError, RequestTooLarge
 from raftkv.server.store.answer_size import answer_bytes_max
 from raftkv.server.store.mvcc.records import value_of
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import GUARDED, IGNORE_VALUE, PUT, RESERVED, TXN, Answer, Command, failure
+from raftkv.wire.commands import IGNORE_VALUE, PUT, Answer, Command, failure, walk
 
 
 def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int, Answer]:
@@ -22,8 +22,7 @@ def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int,
     refusals: dict[int, Answer] = {}
     read_bytes = 0
     for position, command in enumerate(commands):
-        txn = command[-1] if command[0] in (GUARDED, RESERVED) else command
-        keys = set(_rewritten_keys(txn)) if txn[0] == TXN else set()
+        keys = _rewritten_keys(command)
         if len(keys) * settings.value_bytes_max <= bytes_max:
             continue
         try:
@@ -42,15 +41,14 @@ def refusals_of_rewrites(store: Store, commands: Sequence[Command]) -> dict[int,
     return refusals
 
 
-def _rewritten_keys(txn: Command) -> Iterator[bytes]:
-    _, _, _, on_success, on_failure = txn
-    for operation in on_success + on_failure:
-        if operation[0] == TXN:
-            yield from _rewritten_keys(operation)
-        elif operation[0] == PUT:
+def _rewritten_keys(command: Command) -> set[bytes]:
+    keys = set()
+    for operation in walk(command):
+        if operation[0] == PUT:
             _, _, key, _, _, flags = operation
             if flags & IGNORE_VALUE:
-                yield key
+                keys.add(key)
+    return keys
 
 
 def _value_bytes(store: Store, keys: set[bytes], bytes_max: int) -> int:
