@@ -33,6 +33,7 @@ from raftkv.wire.commands import (
     error_of,
     failure,
 )
+from raftkv.wire.layouts import KeepAliveCommand
 from raftkv.wire.protocol import KEEP_ALIVE
 
 SLOT_MS: Final = 100
@@ -180,7 +181,7 @@ class Lessor:
             elif command[0] == LEASE_TTL:
                 answers.append(self._time_to_live(command))
             else:
-                ttls = [self.renew(lease_id, self._now_ms) for lease_id in command[1]]
+                ttls = [self.renew(lease_id, self._now_ms) for lease_id in KeepAliveCommand(*command).leases]
                 if None in ttls:
                     self._wait(group)
                     return
@@ -332,7 +333,7 @@ class Lessor:
         for group in (*self._rounds.lease_requests(), *self._waiting):
             for command in group.commands:
                 if command[0] == KEEP_ALIVE and self._refusal(group, command) is None:
-                    spared.update(command[1])
+                    spared.update(KeepAliveCommand(*command).leases)
         chosen = list(islice((lease_id for lease_id in self._expired if lease_id not in spared), LEASES_PER_STEP_MAX))
         if chosen:
             self._propose_command(EXPIRE, builders.expire_leases(self._term, chosen), chosen)
