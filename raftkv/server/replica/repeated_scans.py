@@ -20,9 +20,7 @@ from raftkv.wire.commands import (
     COMPARE_VERSION,
     COUNT_ONLY,
     EQUAL,
-    GUARDED,
     RANGE,
-    RESERVED,
     SORT_DESCEND,
     SORT_KEY,
     SORT_NONE,
@@ -31,6 +29,7 @@ from raftkv.wire.commands import (
     Answer,
     Command,
     failure,
+    walk,
 )
 
 FREE_SCANS: Final = 8  # A key that at most this many scans cover does not count.
@@ -47,11 +46,7 @@ def refusals_of_scans(store: Store, commands: Sequence[Command]) -> dict[int, An
     refusals: dict[int, Answer] = {}
     counter: _KeyCounter | None = None
     for position, command in enumerate(commands):
-        txn = command[-1] if command[0] in (GUARDED, RESERVED) else command
-        if txn[0] != TXN:
-            continue
-        scans: list[Range] = []
-        _add_scans(txn, scans, None)
+        scans = _scans_of(command)
         if len(scans) > FREE_SCANS:
             counter = counter or _KeyCounter(store)
             try:
@@ -61,26 +56,28 @@ def refusals_of_scans(store: Store, commands: Sequence[Command]) -> dict[int, An
     return refusals
 
 
-def _add_scans(txn: Command, scans: list[Range], indexed: Range | None) -> Range | None:
-    """Append the ranges that a transaction and its nested ones may read to their end.
-
-    `indexed` is the range that was last read in creation order. Returns its new value.
-    """
-    for result, target, key, operand, range_end in txn[2]:
-        # A compare that asks whether a range is empty stops at the first key.
-        if range_end and not (result == EQUAL and target in _NEVER_ZERO and not operand):
-            scans.append((key, range_bound(key, range_end)))
-    for operation in txn[3] + txn[4]:
+def _scans_of(command: Command) -> list[Range]:
+    """The ranges that a transaction and its nested ones may read to their end."""
+    scans: list[Range] = []
+    indexed: Range | None = None  # This range was the last one to be read in creation order.
+    for operation in walk(command):
         if operation[0] == TXN:
-            indexed = _add_scans(operation, scans, indexed)
-        elif operation[0] == RANGE and operation[3] and _is_scan(operation):
-            keys = operation[2], range_bound(operation[2], operation[3])
+            _, _, compares, _, _ = operation
+            for result, target, key, operand, range_end in compares:
+                # A compare that asks whether a range is empty stops at the first key.
+                if range_end and not (result == EQUAL and target in _NEVER_ZERO and not operand):
+                    scans.append((key, range_bound(key, range_end)))
+        elif operation[0] == RANGE:
+            _, _, key, range_end, *_ = operation
+            if not (range_end and _is_scan(operation)):
+                continue
+            keys = key, range_bound(key, range_end)
             if uses_creation_order(operation):
                 if keys == indexed:
                     continue  # The previous read has built the index. A read of another range could have evicted it.
                 indexed = keys
             scans.append(keys)
-    return indexed
+    return scans
 
 
 def _is_scan(operation: Command) -> bool:
