@@ -20,8 +20,10 @@ from raftkv.server.store.auth.tenants import expected_tenant
 from raftkv.server.store.pools.counts import Holder, holders_of
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_over_last_share, is_over_share, share_text
+from raftkv.wire.admin_layouts import PoolRequestCommand
 from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
 from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.layouts import LeaseGrantCommand, ReservedCommand
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_EXTENDED, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, USER_CHANGE_PASSWORD
 
@@ -134,19 +136,21 @@ class Shares:
     def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
         is_reserved = command[0] == RESERVED
         if is_reserved:
-            command = command[2]
+            command = ReservedCommand(*command).inner
         wanted: Claims = []
         if command[0] == LEASE_GRANT:
-            if command[2] not in store.leases:
+            grant = LeaseGrantCommand(*command)
+            if grant.lease not in store.leases:
                 for role in roles:
                     wanted += self._of_quota(store, role, QUOTA_LEASES, 1, is_reserved)
-                wanted += self._lease(store, user, command[3], is_reserved)
+                wanted += self._lease(store, user, grant.ttl_ms, is_reserved)
         elif command[0] in _POOL_REQUESTS:
-            if store.pools.requests.get(command[2]) is None:
+            request = PoolRequestCommand(*command)
+            if store.pools.requests.get(request.request_id) is None:
                 for role in roles:
                     wanted += self._of_quota(store, role, QUOTA_POOL_REQUESTS, 1, is_reserved)
                 tenant = expected_tenant(store.auth, store.pools, user, command)
-                wanted += self._pool_request(store, holders_of(user, command[4], tenant))
+                wanted += self._pool_request(store, holders_of(user, request.demand, tenant))
         elif command[0] == USER_CHANGE_PASSWORD:
             check_password_is_used(store.auth, user, command)
         else:
