@@ -40,6 +40,7 @@ from raftkv.server.store.pools.commands import POOL_HANDLERS, schedule_pools
 from raftkv.server.store.sessions import StoredSession, kept_bytes_max
 from raftkv.server.store.state import State
 from raftkv.server.store.steps import TXNS_PER_STEP, Steps
+from raftkv.wire.admin_layouts import AlarmCommand, DowngradeCommand
 from raftkv.wire.commands import (
     ALARM,
     APPEND,
@@ -69,6 +70,7 @@ from raftkv.wire.commands import (
     Command,
     failure,
 )
+from raftkv.wire.layouts import AppendCommand, CompactCommand, IncrementCommand, ReservedCommand, TakeCommand
 from raftkv.wire.protocol import SESSION_ID_BYTES
 from raftkv.wire.validate import count_plain_puts, validate
 
@@ -351,7 +353,8 @@ def _put(state: State, command: Command) -> Answer:
     if count_plain_puts((command,), 0, state.key_bytes_max, state.fast_value_bytes_max):
         return [OK, mvcc.put_all((command,)).start, None]
     validate(command, state.cluster.settings)
-    mvcc.leases.check(command[4], command[2])
+    _, _, key, _, lease, _ = command
+    mvcc.leases.check(lease, key)
     previous = operations.put(mvcc, command)
     if previous is not None:
         state.answers.size.add_all((previous,))
@@ -379,7 +382,8 @@ def _increment(state: State, command: Command) -> Answer:
     """
     validate(command, state.cluster.settings)
     mvcc = state.mvcc
-    key = command[2]
+    increment = IncrementCommand(*command)
+    key = increment.key
     old = mvcc.get(key)
     number = 0
     if old is not None:
@@ -387,10 +391,10 @@ def _increment(state: State, command: Command) -> Answer:
         if _DECIMAL.match(text) is None:
             raise NotANumber()
         number = int(text)
-    total = number + command[3]
+    total = number + increment.delta
     if not (_INT64_MIN <= number <= _INT64_MAX and _INT64_MIN <= total <= _INT64_MAX):
         raise NotANumber("the value or the sum does not fit in 64 bits")
-    mvcc.put_over(old, key, b"%d" % total, _lease_after(mvcc, old, command))
+    mvcc.put_over(old, key, b"%d" % total, _lease_after(mvcc, old, increment))
     return [OK, mvcc.finish(), total]
 
 
@@ -399,7 +403,8 @@ def _append(state: State, command: Command) -> Answer:
     settings = state.cluster.settings
     validate(command, settings)
     mvcc = state.mvcc
-    key, tail = command[2], command[3]
+    append = AppendCommand(*command)
+    key, tail = append.key, append.value
     old = mvcc.get(key)
     value = tail if old is None else value_of(old) + tail
     if len(value) > settings.value_bytes_max:
@@ -407,17 +412,16 @@ def _append(state: State, command: Command) -> Answer:
             f"the value would have {len(value)} bytes, "
             f"at most {settings.value_bytes_max} are accepted (value_bytes_max); " + how_to_raise("value_bytes_max")
         )
-    mvcc.put_over(old, key, value, _lease_after(mvcc, old, command))
+    mvcc.put_over(old, key, value, _lease_after(mvcc, old, append))
     return [OK, mvcc.finish(), len(value)]
 
 
-def _lease_after(mvcc: Mvcc, old: bytes | None, command: Command) -> int:
+def _lease_after(mvcc: Mvcc, old: bytes | None, command: IncrementCommand | AppendCommand) -> int:
     """The lease that a key has after an INCREMENT or APPEND. Raises LeaseNotFound or TooManyKeys."""
     if old is not None:
         return lease_of(old)
-    lease_id: int = command[4] if len(command) > 4 else 0
-    mvcc.leases.check(lease_id, command[2])
-    return lease_id
+    mvcc.leases.check(command.lease, command.key)
+    return command.lease
 
 
 def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
@@ -434,13 +438,14 @@ def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
     The leader has checked that it fits into the space set aside for such writes.
     """
     validate(command, state.cluster.settings)
-    return _HANDLERS[command[2][0]](state, command[2])
+    reserved = ReservedCommand(*command)
+    return _HANDLERS[reserved.inner[0]](state, reserved.inner)
 
 
 def _take(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     validate(command, settings)
-    _check_guards(state.mvcc, command[2])
+    _check_guards(state.mvcc, TakeCommand(*command).guards)
     # The answer must fit in the session's cache of answers. Otherwise a client that retries could not learn which keys
     # its first attempt has removed.
     bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
@@ -469,7 +474,7 @@ def _compact(state: State, command: Command) -> Answer:
     """
     validate(command, state.cluster.settings)
     mvcc = state.mvcc
-    revision = command[2]
+    revision = CompactCommand(*command).revision
     if revision <= mvcc.compact_revision:
         raise compacted(revision, mvcc.compact_revision)
     if revision > mvcc.revision:
@@ -511,16 +516,16 @@ def _forget_member(state: State, command: Command) -> Answer:
 
 def _alarm(state: State, command: Command) -> Answer:
     validate(command, state.cluster.settings)
-    member, kind, on = command[2:]
-    if not state.cluster.raise_alarm(member, kind, on):
+    alarm = AlarmCommand(*command)
+    if not state.cluster.raise_alarm(alarm.member, alarm.kind, alarm.on):
         return [OK, state.mvcc.revision, []]
     state.change_cluster()
-    return [OK, state.mvcc.revision, [[member, kind]]]
+    return [OK, state.mvcc.revision, [[alarm.member, alarm.kind]]]
 
 
 def _downgrade(state: State, command: Command) -> Answer:
     validate(command, state.cluster.settings)
-    changed = state.cluster.announce_downgrade(command[2])
+    changed = state.cluster.announce_downgrade(DowngradeCommand(*command).version)
     if changed:
         state.change_cluster()
     return [OK, state.mvcc.revision, changed]
