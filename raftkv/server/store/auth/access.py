@@ -19,6 +19,7 @@ from raftkv.server.store.auth.pool_rights import PoolGrants, PoolRights
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.leases.leases import Leases
 from raftkv.server.store.sorted_keys import SortedKeys
+from raftkv.wire.admin_layouts import NamedCommand, PoolRequestCommand
 from raftkv.wire.commands import (
     ALARM,
     APPEND,
@@ -47,6 +48,20 @@ from raftkv.wire.commands import (
     Command,
     failure,
     prefix_range_end,
+)
+from raftkv.wire.layouts import (
+    AppendCommand,
+    GuardedCommand,
+    IncrementCommand,
+    KeepAliveCommand,
+    LeaseRevokeCommand,
+    LeaseTtlCommand,
+    RangeCommand,
+    ReservedCommand,
+    TakeCommand,
+    WaitCommand,
+    WatchCommand,
+    view,
 )
 from raftkv.wire.pools import (
     KEY_PREFIX,
@@ -205,7 +220,8 @@ def _delete_range(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 
 def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.read.covers(command[2], command[3]))
+    read = RangeCommand(*command)
+    _require(grants.read.covers(read.key, read.range_end))
 
 
 def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -214,11 +230,11 @@ def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     The compared keys must be readable, because the chosen branch reveals something about them.
     """
     _, _, compares, success, failure = command
-    for compare in compares:
+    for _, _, key, _, range_end in compares:
         # Each request for a resource pool's capacity has a key. `covers_key` lets a user read that key if the user may
         # see the pool. At older revisions, the same key may have belonged to a pool that the user may not see. A
         # compare reads only the current revision, so it cannot reveal those revisions.
-        _require(grants.read.covers(compare[2], compare[4]) if compare[4] else grants.read.covers_key(compare[2]))
+        _require(grants.read.covers(key, range_end) if range_end else grants.read.covers_key(key))
     for branch in (success, failure):
         for operation in branch:
             _RULES[operation[0]](leases, grants, operation)
@@ -229,20 +245,23 @@ def _change_in_place(leases: Leases, grants: Grants, command: Sequence[Any]) -> 
 
     As for PUT, naming a lease needs write permission on all keys of that lease.
     """
-    _require(grants.write.covers_key(command[2]))
-    _require(grants.read.covers_key(command[2]))
-    if len(command) > 4 and command[4]:
-        _require(grants.write.covers_all(_keys_to_check(leases, command[4], grants.write)))
+    change = IncrementCommand(*command) if command[0] == INCREMENT else AppendCommand(*command)
+    _require(grants.write.covers_key(change.key))
+    _require(grants.read.covers_key(change.key))
+    if change.lease:
+        _require(grants.write.covers_all(_keys_to_check(leases, change.lease, grants.write)))
 
 
 def _guarded(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    for key, _ in command[2]:
+    guarded = GuardedCommand(*command)
+    for key, _ in guarded.guards:
         _require(grants.read.covers_key(key))
-    _RULES[command[3][0]](leases, grants, command[3])
+    _RULES[guarded.inner[0]](leases, grants, guarded.inner)
 
 
 def _reserved(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _RULES[command[2][0]](leases, grants, command[2])
+    reserved = ReservedCommand(*command)
+    _RULES[reserved.inner[0]](leases, grants, reserved.inner)
 
 
 def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -250,50 +269,54 @@ def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
     The target must be readable, because the answer reveals the create revision of a key that is overwritten there.
     """
-    _, _, guards, prefix, _, new_prefix = command
-    _require(grants.read.covers_all(key for key, _ in guards))
-    for start in (prefix, new_prefix) if new_prefix else (prefix,):
+    take = TakeCommand(*command)
+    _require(grants.read.covers_all(key for key, _ in take.guards))
+    for start in (take.prefix, take.new_prefix) if take.new_prefix else (take.prefix,):
         end = prefix_range_end(start)
         _require(grants.read.covers(start, end) and grants.write.covers(start, end))
 
 
 def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    if not grants.write.covers_all(_keys_to_check(leases, command[2], grants.write)):
-        keys = _keys_to_check(leases, command[2], grants.write)
+    revoke = LeaseRevokeCommand(*command)
+    if not grants.write.covers_all(_keys_to_check(leases, revoke.lease, grants.write)):
+        keys = _keys_to_check(leases, revoke.lease, grants.write)
         _require(isinstance(grants, PoolGrants) and all(map(grants.may_end_key, keys)))
 
 
 def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    for lease_id in command[1]:
+    for lease_id in KeepAliveCommand(*command).leases:
         if not grants.write.covers_all(map(permission_key, _keys_to_check(leases, lease_id, grants.write))):
             _require(grants.write.covers_all(_keys_to_check(leases, lease_id, grants.write)))
 
 
 def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    if command[1] & WITH_KEYS:
-        _require(grants.read.covers_all(_keys_to_check(leases, command[2], grants.read)))
+    read = LeaseTtlCommand(*command)
+    if read.flags & WITH_KEYS:
+        _require(grants.read.covers_all(_keys_to_check(leases, read.lease, grants.read)))
 
 
 def _get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.read.covers_key(command[2]) or (isinstance(grants, PoolGrants) and grants.owns_key(command[2])))
+    _, _, key = command
+    _require(grants.read.covers_key(key) or (isinstance(grants, PoolGrants) and grants.owns_key(key)))
 
 
 def _watch(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.read.covers(command[1] or b"\0", command[2]))
+    watch = WatchCommand(*command)
+    _require(grants.read.covers(watch.key or b"\0", watch.range_end))
 
 
 def _wait(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.read.covers_all(command[3]))
+    _require(grants.read.covers_all(WaitCommand(*command).keys))
 
 
 def _user_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """A user may read its own user record."""
-    _require(command[2] == grants.user)
+    _require(view(NamedCommand, command).name == grants.user)
 
 
 def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """A user may read its own roles."""
-    _require(command[2] in grants.roles)
+    _require(view(NamedCommand, command).name in grants.roles)
 
 
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -303,11 +326,12 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
     the replicated sessions, so all members must produce the same message. Therefore only POOL_CONFIGURE, which those
     releases lack, gets the detailed message in that format.
     """
-    key = pool_key(command[2])
+    pool = view(NamedCommand, command)
+    key = pool_key(pool.name)
     if not grants.write.covers_key(key):
         _require(isinstance(grants, PoolGrants) or command[0] == POOL_CONFIGURE)
         raise PermissionDenied(
-            f"user {grants.user!r} may not administer pool {command[2]!r}: it needs write on {key.decode()}"
+            f"user {grants.user!r} may not administer pool {pool.name!r}: it needs write on {key.decode()}"
         )
 
 
@@ -317,18 +341,20 @@ def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
     Each such request has a key that is attached to its lease, so that key is checked too. This keeps a user from
     repeating or changing another user's request.
     """
+    request = PoolRequestCommand(*command)
     if isinstance(grants, PoolGrants):
-        grants.check_request(command[2], command[4])
+        grants.check_request(request.request_id, request.demand)
     else:
-        _require(grants.write.covers_key(grant_key(command[2])))
-    _require(grants.write.covers_all(_keys_to_check(leases, command[3], grants.write)))
+        _require(grants.write.covers_key(grant_key(request.request_id)))
+    _require(grants.write.covers_all(_keys_to_check(leases, request.lease, grants.write)))
 
 
 def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    request = view(NamedCommand, command)
     if isinstance(grants, PoolGrants):
-        grants.check_release(command[2])
+        grants.check_release(request.name)
     else:
-        _require(grants.write.covers_key(grant_key(command[2])))
+        _require(grants.write.covers_key(grant_key(request.name)))
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
