@@ -28,7 +28,9 @@ from raftkv.errors import (
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.auth.permissions import Permission, is_valid_range
 from raftkv.server.store.auth.users import Auth, IssuedToken, User, quota_key, role_key, user_key
+from raftkv.wire.admin_layouts import NamedCommand
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.layouts import view
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
@@ -97,7 +99,7 @@ def _user_add(state: "State", command: Command) -> Answer:
 
 
 def _user_delete(state: "State", command: Command) -> Answer:
-    auth, name = state.auth, command[2]
+    auth, name = state.auth, view(NamedCommand, command).name
     if auth.enabled and name == ROOT:
         raise InvalidAuthManagement("the user root cannot be deleted while authentication is enabled")
     _user(state, name)
@@ -111,12 +113,13 @@ def check_password_is_used(auth: Auth, caller: str | None, command: Command) -> 
     The leader calls this before proposing. Apply cannot refuse the command: members of earlier releases would accept
     it, and the replicas would diverge.
     """
-    user = auth.users.get(command[2])
+    change = view(NamedCommand, command)
+    user = auth.users.get(change.name)
     # Only a caller who may change passwords gets this error. Other callers get `permission_denied` from apply, and
     # learn nothing about the user.
     if user is not None and user.no_password and (not auth.enabled or auth.has_root_role(caller)):
         raise InvalidRequest(
-            f"user {command[2]!r} was added with --no-password, and cannot get a password: "
+            f"user {change.name!r} was added with --no-password, and cannot get a password: "
             "delete the user, add it with a password, and grant its roles again"
         )
 
@@ -155,7 +158,7 @@ def _revoke_role(state: "State", command: Command) -> Answer:
 
 
 def _role_add(state: "State", command: Command) -> Answer:
-    auth, role = state.auth, command[2]
+    auth, role = state.auth, view(NamedCommand, command).name
     if not role:
         raise RoleEmpty()
     if role in auth.roles:
@@ -171,7 +174,7 @@ def _role_add(state: "State", command: Command) -> Answer:
 
 def _role_delete(state: "State", command: Command) -> Answer:
     """Delete a role, and revoke it from all users."""
-    auth, role = state.auth, command[2]
+    auth, role = state.auth, view(NamedCommand, command).name
     if auth.enabled and role == ROOT:
         raise InvalidAuthManagement("the role root cannot be deleted while authentication is enabled")
     _role(state, role)
