@@ -17,6 +17,7 @@ from raftkv.server.store.auth.pool_rights import administers
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.pools.model import ANY_TENANT, Pool
 from raftkv.server.store.pools.pools import Pools
+from raftkv.wire.admin_layouts import PoolRequestCommand
 from raftkv.wire.commands import Command, prefix_range_end
 from raftkv.wire.identity import NEVER_OUTDATED
 from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX, grant_key, pool_key
@@ -54,7 +55,7 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
 
 def expected_tenant(auth: Auth, all_pools: Pools, user: str | None, command: Command) -> str:
     """Predict the tenant (quota account) that a valid new pool request would get if it were applied now."""
-    named: str = command[5].get("tenant", "")
+    named: str = PoolRequestCommand(*command).options.get("tenant", "")
     if user and auth.enabled and not named:
         with suppress(PermissionDenied):  # Apply will refuse the request in that case.
             return _new_tenant(auth, all_pools, auth.grants_of(user, NEVER_OUTDATED), command)
