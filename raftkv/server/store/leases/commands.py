@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.steps import Steps
+from raftkv.wire.admin_layouts import LeaderLeasesCommand
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.layouts import LeaseRevokeCommand
 from raftkv.wire.validate import validate
 from raftkv.wire.versions import TEAMS_FORMAT
 
@@ -67,7 +69,7 @@ def new_lease_id(state: "State") -> int:
 def revoke(state: "State", command: Command) -> Steps[Answer]:
     """LEASE_REVOKE: delete a lease and its keys, at one revision."""
     validate(command, state.cluster.settings)
-    lease_id = command[2]
+    lease_id = LeaseRevokeCommand(*command).lease
     if lease_id not in state.mvcc.leases:
         raise LeaseNotFound(f"lease {lease_id} does not exist")
     count = yield from _end(state, lease_id)
@@ -115,9 +117,10 @@ def checkpoint(state: "State", command: Command) -> Answer:
 
 
 def _of_leader(command: Command) -> tuple[int, list[Any]]:
-    if len(command) != 4 or type(command[2]) is not int or type(command[3]) is not list:
+    given = LeaderLeasesCommand(*command) if len(command) == 4 else None
+    if given is None or type(given.term) is not int or type(given.leases) is not list:
         raise InvalidRequest("a leader's lease command needs a term and a list")
-    return command[2], command[3]
+    return given.term, given.leases
 
 
 def _end(state: "State", lease_id: int) -> Steps[int]:
