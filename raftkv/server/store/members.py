@@ -13,6 +13,13 @@ import msgpack
 from raftkv.common.units import NodeId
 from raftkv.errors import IncarnationMismatch, InvalidRequest
 from raftkv.server.raft.configurations import decode_configuration
+from raftkv.wire.admin_layouts import (
+    CreateClusterCommand,
+    ForgetMemberCommand,
+    PublishMemberCommand,
+    RecordMemberCommand,
+    SetAlarmCommand,
+)
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import PRIORITY_MAX, Command
 from raftkv.wire.settings import Settings, settings_from
@@ -48,14 +55,14 @@ class Cluster:
         """
         if len(command) not in (5, 6):
             raise InvalidRequest(f"CREATE_CLUSTER must have 5 or 6 items, not {len(command)}")
-        cluster_id, name, members = command[2:5]
+        _, _, cluster_id, name, members, named_settings = CreateClusterCommand(*command)
         if type(cluster_id) is not int or not 0 < cluster_id <= _INT64_MAX or not _is_text(name):
             raise InvalidRequest("CREATE_CLUSTER needs an id above 0 and a name")
         if type(members) is not list or len(members) > _MEMBERS_MAX or not all(map(_is_initial_member, members)):
             raise InvalidRequest("CREATE_CLUSTER must list members as id, name and peer address")
         settings = self.settings
         if len(command) == 6:
-            given = settings_from(command[5])
+            given = settings_from(named_settings)
             if given is None:
                 raise InvalidRequest("the settings in CREATE_CLUSTER must map names to integers above 0")
             settings = given
@@ -72,8 +79,9 @@ class Cluster:
         """
         if len(command) not in (8, 9):
             raise InvalidRequest(f"PUBLISH_MEMBER must have 8 or 9 items, not {len(command)}")
-        _, _, node_id, name, incarnation, client_address, peer_address, version = command[:8]
-        priority = command[8] if len(command) == 9 else 0
+        _, _, node_id, name, incarnation, client_address, peer_address, version, priority = PublishMemberCommand(
+            *command
+        )
         if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
             raise InvalidRequest(f"the priority must be an integer from 0 to {PRIORITY_MAX}")
         if not _is_node_id(node_id) or not all(map(_is_text, (name, client_address, peer_address, version))):
@@ -93,7 +101,7 @@ class Cluster:
         """RECORD_MEMBER: record a node before it is added, or a member's new address. Raises InvalidRequest."""
         if len(command) != 6:
             raise InvalidRequest(f"RECORD_MEMBER must have 6 items, not {len(command)}")
-        _, _, node_id, name, peer_address, wants_vote = command
+        _, _, node_id, name, peer_address, wants_vote = RecordMemberCommand(*command)
         if not _is_node_id(node_id) or not _is_text(name) or not _is_text(peer_address) or type(wants_vote) is not bool:
             raise InvalidRequest("RECORD_MEMBER needs an id above 0, two texts and a flag")
         self._check_can_add(node_id)
@@ -106,21 +114,22 @@ class Cluster:
 
     def forget(self, command: Command) -> None:
         """FORGET_MEMBER: delete the record of a node that was never in a configuration. Raises InvalidRequest."""
-        if len(command) != 3 or not _is_node_id(command[2]):
+        if len(command) != 3 or not _is_node_id(node_id := ForgetMemberCommand(*command).node_id):
             raise InvalidRequest("FORGET_MEMBER needs an id above 0")
-        record = self.members.get(command[2])
+        record = self.members.get(node_id)
         if record is None or not record["pending"]:
-            raise InvalidRequest(f"there is no pending record of member {command[2]}")
-        self._remove(command[2])
+            raise InvalidRequest(f"there is no pending record of member {node_id}")
+        self._remove(node_id)
 
     def set_alarm(self, command: Command) -> None:
         """SET_ALARM: record whether a member's store is over its quota.
 
         Ignored for a removed member. Raises InvalidRequest.
         """
-        if len(command) != 4 or not _is_node_id(command[2]) or type(command[3]) is not bool:
+        alarm = SetAlarmCommand(*command) if len(command) == 4 else None
+        if alarm is None or not _is_node_id(alarm.node_id) or type(alarm.on) is not bool:
             raise InvalidRequest("SET_ALARM needs an id above 0 and a flag")
-        node_id, on = command[2:]
+        node_id, on = alarm.node_id, alarm.on
         if on and node_id in self.members:
             self.alarms.add((node_id, OVER_QUOTA))
         elif not on:
