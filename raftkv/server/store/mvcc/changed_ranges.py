@@ -16,6 +16,7 @@ from raftkv.server.store.mvcc.ranges import (
     check_revision,
 )
 from raftkv.server.store.mvcc.records import key_of, revision_of
+from raftkv.wire.layouts import RangeCommand
 
 CHANGED_KEYS_MAX: Final = 50_000  # The changed keys are sorted in one step, so their number is limited.
 
@@ -29,7 +30,7 @@ class ChangedCursor(RangeCursor):
 
     def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, at: Revision | None) -> None:
         super().__init__(mvcc, command, reply_bytes_max, at=at)
-        self._since: Revision = command[8]
+        self._since: Revision = RangeCommand(*command).min_mod
         # The position of the next event to read. None: the history is not read any further.
         self._event: bytes | None = position_of(self._since)
         self._changed: set[bytes] = set()
