@@ -25,6 +25,7 @@ from raftkv.wire.commands import (
     UNCOUNTED,
     Answer,
 )
+from raftkv.wire.layouts import RangeCommand
 
 LIMIT_MAX: Final = 1_000
 SHORT_KEYS: Final = 64  # A range with at most this many keys is simply read and sorted.
@@ -65,8 +66,9 @@ class CreationCursor:
         self._at = at
         self._ordered: OrderedRange | None = None
         self._plain: RangeCursor | None = None
-        _, resume = mvcc.scan_keys(command[2], range_bound(command[2], command[3]), SHORT_KEYS)
-        if resume is None and not command[1] & ENTRIES_ONLY:
+        read = RangeCommand(*command)
+        _, resume = mvcc.scan_keys(read.key, range_bound(read.key, read.range_end), SHORT_KEYS)
+        if resume is None and not read.flags & ENTRIES_ONLY:
             self._read_plainly()
         self._answer: Answer = []
 
