@@ -44,8 +44,7 @@ def put(mvcc: Mvcc, command: Command) -> list[Any] | None:
 
 def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
     """Like `delete_range` for a single key, but a plain function instead of a generator."""
-    key: bytes = command[2]
-    flags: int = command[4]
+    _, _, key, _, flags = command
     record = mvcc.get(key)
     if record is None:
         return 0, []
@@ -55,10 +54,9 @@ def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
 
 def is_one_key(command: Command) -> bool:
     """Whether `read_key` can answer this RANGE."""
-    flags: int = command[1]
-    revision: int = command[5]
-    has_filters = command[8] or command[9] or command[10] or command[11]
-    return not (command[3] or flags & COUNT_ONLY or revision > 0 or has_filters)
+    _, flags, _, range_end, _, revision, _, _, min_mod, max_mod, min_create, max_create = command
+    has_filters = min_mod or max_mod or min_create or max_create
+    return not (range_end or flags & COUNT_ONLY or revision > 0 or has_filters)
 
 
 def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
@@ -66,8 +64,8 @@ def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
 
     The response is the same as that of a RangeCursor.
     """
-    flags: int = command[1]
-    record = mvcc.get(command[2])
+    _, flags, key, _, _, _, _, _, _, _, _, _ = command
+    record = mvcc.get(key)
     if record is None:
         return [RANGE, mvcc.revision_in_progress(), [], False, 0]
     mvcc.count_bytes(len(record))
